@@ -43,7 +43,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} reaches half of the cluster's hosts at most"
+          summary: "{{ $labels.instance }} can reach no more than half of the cluster's hosts"
           description: "The cluster may be partitioned. Run `vxmesh node ls` and `vxmesh status` there."
 
       - alert: VxmeshServiceWithoutBackend
@@ -55,8 +55,8 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "No backend of service {{ $labels.service }} takes connections, as {{ $value }} hosts see it"
-          description: "`vxmesh service ps {{ $labels.service }}` has the reason for each backend. If it lists none, start one."
+          summary: "Service {{ $labels.service }} has no ready backend, according to {{ $value }} hosts"
+          description: "`vxmesh service ps {{ $labels.service }}` shows why each backend is not ready. If it lists none, start one."
 
       # By network and address family: a full subnet does no harm while the network has another one.
       - alert: VxmeshAddressesRunOut
@@ -89,12 +89,12 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} gets plaintext frames for the encrypted network {{ $labels.network }}"
-          description: "They are dropped. Find out who sends to the VXLAN port, and close it to all but the cluster's hosts."
+          summary: "{{ $labels.instance }} is receiving plaintext frames for the encrypted network {{ $labels.network }}"
+          description: "They are dropped. Find out who is sending to the VXLAN port, and restrict it to the cluster's hosts."
 
       - alert: VxmeshClearFrames
         expr: increase(vxmesh_network_clear_frames_stopped_total[5m]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has stopped unencrypted frames of network {{ $labels.network }}"
-          description: "This is a bug in vxmesh. Please report it, with the archive of `vxmesh report`."
+          summary: "{{ $labels.instance }} has blocked unencrypted frames on network {{ $labels.network }}"
+          description: "This is a bug in vxmesh. Please report it, and attach the archive from `vxmesh report`."

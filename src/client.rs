@@ -64,7 +64,8 @@ const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The error for a request that the daemon does not know, because it runs an older version than this client.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the daemon still runs vxmesh {0}, which does not know this request of vxmesh {CLIENT_VERSION}: restart the daemon"
+    "the daemon still runs vxmesh {0}, which does not know this request from vxmesh {CLIENT_VERSION}: restart the \
+     daemon"
 )]
 pub struct Unknown(String);
 
@@ -198,13 +199,14 @@ impl Client {
             tokio::select! {
                 answer = timeout(time_limit, self.exchange(request)) => answer.map_err(|_| {
                     anyhow!(
-                        "the daemon at {} did not answer within {} s: look at its log",
+                        "the daemon at {} did not answer within {} s: check its log",
                         self.socket.display(),
                         time_limit.as_secs()
                     )
                 })?,
                 () = self.frozen() => Err(anyhow!(
-                    "the daemon at {} answers nothing: restart it if it is stopped, or see what keeps the host busy",
+                    "the daemon at {} is not responding: restart it if it is suspended or hung, or check whether the \
+                     host is overloaded",
                     self.socket.display()
                 )),
             }
@@ -215,7 +217,7 @@ impl Client {
             return Ok(body);
         }
         let Ok(api::ErrorDetails { error, code }) = serde_json::from_slice(&body) else {
-            bail!("the daemon answers {what} with {status}: check that it has the same version as this program");
+            bail!("the daemon answered {what} with {status}: check that its version matches this program's");
         };
 
         let code = code.unwrap_or_else(|| code_of_older_daemon(status, &error.message));
@@ -238,8 +240,8 @@ impl Client {
     fn decode<T: DeserializeOwned>(&self, body: &[u8]) -> anyhow::Result<T> {
         serde_json::from_slice(body).map_err(|e| match self.other_version() {
             Some(theirs) => anyhow!(
-                "this program is vxmesh {CLIENT_VERSION} and cannot read this answer of the daemon, which runs \
-                 vxmesh {theirs}: use one version for both"
+                "this program is vxmesh {CLIENT_VERSION} and cannot read the response from the daemon, which runs \
+                 vxmesh {theirs}: use the same version for both"
             ),
             None => anyhow!(e).context("cannot decode the daemon's response"),
         })
@@ -285,7 +287,10 @@ impl Client {
     }
 
     fn broke_off(&self) -> String {
-        format!("the daemon at {} broke off while it answered: look at its log", self.socket.display())
+        format!(
+            "the daemon at {} closed the connection before it finished responding: check its log",
+            self.socket.display()
+        )
     }
 
     /// Connects to the daemon, retrying for [`DAEMON_STARTUP_WAIT`] in case it is about to listen.
@@ -305,14 +310,15 @@ impl Client {
             _ if is_absent(&error) => {
                 let start = unit::start_command(&self.socket).unwrap_or("vxmesh daemon");
                 anyhow!(
-                    "the daemon does not answer at {socket}: start it with \"{start}\" or name its socket with --socket"
+                    "the daemon does not answer at {socket}: start it with \"{start}\" or specify its socket with \
+                     --socket"
                 )
             }
             io::ErrorKind::PermissionDenied => anyhow!(
-                "permission denied at {socket}: run this as root or as a member of the group that owns the socket, \
-                 which is set by restarting the daemon with --socket-group"
+                "permission denied at {socket}: run this as root or as a member of the group that owns the socket (see \
+                 the daemon's --socket-group option)"
             ),
-            _ => anyhow!("no connection to the daemon at {socket}: {error}"),
+            _ => anyhow!("cannot connect to the daemon at {socket}: {error}"),
         }
     }
 }

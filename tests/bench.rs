@@ -183,5 +183,5 @@ fn lists_its_rows_and_refuses_others() {
     let output = bench(&directory).args(["--row", "sctp"]).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     let said = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(said, "vxmesh: no row fits \"sctp\": see \"vxmesh bench --list\"\n");
+    assert_eq!(said, "vxmesh: no row matches \"sctp\": see \"vxmesh bench --list\"\n");
 }

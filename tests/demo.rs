@@ -79,7 +79,7 @@ fn assert_is_the_story(text: &str) {
         "✓ all three servers answer",
         "web sees the customer's IP",
         "vxmesh policy allow mailer db:80 mail.example:80",
-        "✓ mailer is refused at backup",
+        "✓ mailer cannot connect to backup",
         "✓ mailer connects to mail.example",
         "vxmesh explain mailer backup:80",
         "policy   failed",
@@ -243,9 +243,9 @@ fn says_what_is_missing() {
     let file = tempfile::NamedTempFile::new().unwrap(); // mode 0600
     let path = file.path().to_owned();
     let said = complaint(move || mount(Some(&path), "/dev/net/tun", None::<&str>, MsFlags::MS_BIND, None::<&str>));
-    let start = "vxmesh: this user may not open /dev/net/tun: run this as root";
+    let start = "vxmesh: this user is not allowed to open /dev/net/tun: run this as root";
     assert!(said.starts_with(start), "{said}");
 
     let said = complaint(|| mount(Some("none"), "/dev/net", Some("tmpfs"), MsFlags::empty(), None::<&str>));
-    assert!(said.starts_with("vxmesh: the TUN driver is missing: /dev/net/tun"), "{said}");
+    assert!(said.starts_with("vxmesh: the TUN driver is missing: cannot open /dev/net/tun"), "{said}");
 }

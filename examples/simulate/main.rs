@@ -129,7 +129,7 @@ fn scale(hosts: usize, attaches: usize, seed: u64) -> anyhow::Result<()> {
 fn replace(seed: u64, hosts: usize, count: usize) -> anyhow::Result<()> {
     let marks = [count.min(100), count.min(1000), count];
     let costs = sim::churn::replacements(seed, hosts, &marks).map_err(anyhow::Error::msg)?;
-    println!("| replacements | bytes of a join | entries of a host | their bytes | longest wait of addresses |");
+    println!("| replacements | join response, bytes | entries per host | total bytes | longest address reclaim |");
     println!("| ---: | ---: | ---: | ---: | ---: |");
     for Costs { replacements, join_bytes, entries, entry_bytes, address_wait } in &costs {
         println!("| {replacements} | {join_bytes} | {entries} | {entry_bytes} | {address_wait} replacements |");

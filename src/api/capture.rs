@@ -26,7 +26,7 @@ pub struct Capture {
     pub id: String,
     /// `host/endpoint/interface`.
     pub interface: String,
-    /// The frames, the oldest first.
+    /// The frames, oldest first.
     pub frames: Vec<CapturedFrame>,
     /// Frames lost since the previous response, because the reader is too slow.
     pub lost: u64,
@@ -38,7 +38,7 @@ pub struct Capture {
 pub struct CapturedFrame {
     /// The capture time, in microseconds since the Unix epoch.
     pub time_microseconds: u64,
-    /// Whether the container has sent the frame.
+    /// Whether the container sent the frame.
     pub sent: bool,
     /// The switch's verdict.
     #[serde(flatten)]
@@ -79,7 +79,7 @@ pub struct CaptureOptions {
     /// As [`super::FlowQuery::protocol`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
-    /// The most bytes of each frame.
+    /// The maximum number of bytes per frame.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snap_length: Option<usize>,
 }
@@ -88,13 +88,13 @@ impl CaptureOptions {
     pub(crate) fn parse(&self) -> Result<CaptureFilter, String> {
         if self.hosts.len() > MAX_CAPTURE_HOSTS {
             return Err(format!(
-                "--host stands for {} addresses: give {MAX_CAPTURE_HOSTS} at most, or a subnet",
+                "--host matches {} addresses: give at most {MAX_CAPTURE_HOSTS}, or a subnet",
                 self.hosts.len()
             ));
         }
         let protocols = parse_option("protocol", &self.protocol, parse_protocols)?.unwrap_or_default();
         if protocols.contains(&DNS_PROTOCOL) {
-            return Err("--protocol dns is for `vxmesh flows`: capture with --port 53".to_owned());
+            return Err("--protocol dns only works with `vxmesh flows`: capture with --port 53 instead".to_owned());
         }
         Ok(CaptureFilter {
             hosts: self.hosts.clone(),
@@ -108,7 +108,7 @@ impl CaptureOptions {
 /// A worker tests each frame against each of them.
 const MAX_CAPTURE_HOSTS: usize = 1024;
 
-/// A [`Capture`] whose frames may be cut short.
+/// A [`Capture`] whose frames may be truncated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -117,13 +117,13 @@ pub struct CaptureBatch {
     pub id: String,
     /// `host/endpoint/interface`.
     pub interface: String,
-    /// The frames, the oldest first.
+    /// The frames, oldest first.
     pub frames: Vec<CapturedPacket>,
     /// Frames lost since the previous response, because the reader is too slow.
     pub lost: u64,
 }
 
-/// A frame, or its beginning.
+/// A frame, possibly truncated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -131,7 +131,7 @@ pub struct CapturedPacket {
     /// The frame, up to the snap length.
     #[serde(flatten)]
     pub frame: CapturedFrame,
-    /// The length of the whole frame, if it was cut short.
+    /// The original length of a truncated frame.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub length: Option<usize>,
 }

@@ -39,7 +39,7 @@ impl std::fmt::Debug for ClusterJoin {
     }
 }
 
-/// A public host to admit, whose daemon waits with the cluster's token.
+/// A public host to admit, whose daemon is waiting with the cluster's token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -61,8 +61,8 @@ impl ClusterInvite {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterLeave {
-    /// Leave even if no member can take over this node's address ranges. They stay unusable until `vxmesh node rm` is
-    /// run on a member.
+    /// Leave even if no member can take over this host's address ranges. They stay unusable until a member runs `vxmesh
+    /// node rm`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
@@ -73,7 +73,7 @@ pub struct ClusterLeave {
 pub struct Token {
     /// The secret, as text.
     pub token: String,
-    /// Where this host can be joined: `HOST:PORT`. A placeholder if all members are behind NAT.
+    /// The `HOST:PORT` for joining through this host. A placeholder if all members are behind NAT.
     pub address: SocketAddr,
 }
 
@@ -96,7 +96,7 @@ pub struct Joined {
     /// The joined cluster. In JSON, its fields are flattened into this object.
     #[serde(flatten)]
     pub cluster: Cluster,
-    /// Connectivity problems between this node and the member that admitted it, one sentence each.
+    /// Connectivity problems between this host and the member that admitted it, one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -127,45 +127,45 @@ pub struct Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Node {
-    /// The node's verifying key, as 64 hexadecimal digits.
+    /// The host's verifying key, as 64 hexadecimal digits.
     pub id: String,
-    /// The node's name.
+    /// The host's name.
     pub name: String,
-    /// Whether the node is this host.
+    /// Whether this is the local host.
     pub this: bool,
-    /// The node's state.
+    /// The host's state.
     pub state: NodeState,
-    /// The address that the node sends VXLAN from, and receives it at.
+    /// The host's address for sending and receiving VXLAN.
     pub vtep: IpAddr,
-    /// The address at which the node receives control traffic.
+    /// The address at which the host receives control traffic.
     pub control: SocketAddr,
-    /// The vxmesh version that the node runs.
+    /// The vxmesh version that the host runs.
     pub version: String,
-    /// 16 hexadecimal digits, new at each start of the node's daemon.
+    /// 16 hexadecimal digits that change whenever the host's daemon starts.
     pub start: String,
-    /// Whether the node is a voter: removing a node takes a quorum of voters.
+    /// Whether the host is a voter: removing a host takes a quorum of voters.
     pub votes: bool,
-    /// The number of endpoints on the node.
+    /// The number of endpoints on the host.
     pub endpoints: usize,
-    /// Whether the node is drained: its backends get no new connections.
+    /// Whether the host is drained: its backends get no new connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drained: bool,
-    /// Whether the node runs with `--behind-nat`. `vtep` and `control` are then names, which no packet has.
+    /// Whether the host runs with `--behind-nat`. `vtep` and `control` are then only identifiers, never used in
+    /// packets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub behind_nat: bool,
-    /// The way of the frames, if the node or this host is behind NAT.
+    /// The path that frames take, if either host is behind NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<NatPath>,
-    /// The path MTU of the underlay to the node, in bytes; `None` while unknown.
+    /// The path MTU of the underlay to the host, in bytes; `None` while unknown.
     pub path_mtu: Option<u16>,
-    /// The data path to the node; `None` for this host, and for nodes without a common network.
+    /// The data path to the host; `None` for the local host, or without a common network.
     pub data: Option<DataPath>,
-    /// The encrypted session with the node; `None` for this host, and if there is nothing to
-    /// report.
+    /// The encrypted session with the host; `None` for the local host, or if there is nothing to report.
     pub seal: Option<Session>,
 }
 
-/// A member of the cluster, with what later versions have added.
+/// A cluster member, with fields added in later versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -176,7 +176,7 @@ pub struct NodeDetails {
     /// The loss on the data path, as last measured. Absent without loss, and before version 0.5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<ProbeLoss>,
-    /// Whether the node is intermittent and does not answer, which is no fault. `state` is then `down` or `unknown`.
+    /// Whether the host is intermittent and does not answer, which is expected. `state` is then `down` or `unknown`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub away: bool,
 }
@@ -187,7 +187,7 @@ impl From<Node> for NodeDetails {
     }
 }
 
-/// A change of a node. Fields that are left out change nothing.
+/// An update to a host. Omitted fields stay unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -197,47 +197,47 @@ pub struct NodeUpdate {
     pub drained: Option<bool>,
 }
 
-/// Options for draining a node.
+/// Options for draining a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct NodeDrain {
-    /// How long running connections may go on, in seconds; each service's drain timeout if not given.
+    /// Seconds to wait for open connections; defaults to each service's drain timeout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<u32>,
 }
 
-/// The result of draining a node.
+/// The result of draining a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct DrainedNode {
-    /// The node's name.
+    /// The host's name.
     pub name: String,
     /// The number of its backends.
     pub backends: usize,
-    /// The names of the backends whose connections have outlasted the timeout, and were reset.
+    /// The names of the backends whose connections exceeded the timeout and were reset.
     pub reset: Vec<String>,
     /// Hosts that may still have connections to the backends.
     pub missing: Vec<MissingNode>,
 }
 
-/// The state of a node.
+/// The state of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// The node answers.
+    /// The host answers.
     Up,
-    /// The node has not answered since this daemon started.
+    /// The host has not answered since this daemon started.
     Unknown,
-    /// The node does not answer, and its endpoints are hidden.
+    /// The host does not answer, and its endpoints are hidden.
     Down {
-        /// The time since the node's last answer, in seconds.
+        /// The time since the host's last answer, in seconds.
         seconds: u64,
     },
-    /// The node is the local one, and was removed from the cluster while it was down.
+    /// The local host was removed from the cluster while it was down.
     Removed {
-        /// The name of the node that removed this host.
+        /// The name of the host that removed this host.
         by: String,
     },
     /// A state that only a later version knows.
@@ -251,7 +251,7 @@ pub enum NodeState {
 pub struct ClusterState {
     /// 16 hexadecimal digits.
     pub id: String,
-    /// The number of members, with this host.
+    /// The number of members, including this host.
     pub nodes: usize,
     /// The number of members that answer.
     pub up: usize,
@@ -267,7 +267,7 @@ pub struct ClusterState {
     /// Members that run an earlier version than this host.
     #[serde(default)]
     pub older: Vec<String>,
-    /// Nodes whose digests differed from this node's at the last comparison.
+    /// Hosts whose digests differed from this host's at the last comparison.
     pub differing: Vec<String>,
     /// Messages, entries and connections that this host has refused.
     pub refused: Vec<Refused>,
@@ -279,7 +279,7 @@ pub struct ClusterState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Refused {
-    /// The sending node's name; empty if the sender is unknown.
+    /// The sending host's name; empty if the sender is unknown.
     pub node: String,
     /// The reason for the refusal.
     pub reason: String,
@@ -297,17 +297,17 @@ pub struct Capacity {
     pub total: u64,
     /// The number of these in use.
     pub used: u64,
-    /// How the resource is divided among the nodes.
+    /// How the resource is divided among the hosts.
     pub shares: Vec<Share>,
 }
 
-/// A node's part of a resource.
+/// A host's part of a resource.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Share {
-    /// The node's name.
+    /// The host's name.
     pub node: String,
-    /// The number that the node owns.
+    /// The number that the host owns.
     pub owned: u64,
     /// The number of these that are free.
     pub free: u64,

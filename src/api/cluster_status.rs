@@ -19,7 +19,7 @@ const ANSWER_FRAME_BYTES: usize = 64;
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ClusterStatus {
-    /// The names of the hosts that have told their problems, this one first.
+    /// The names of the hosts that reported their problems, starting with this one.
     pub checked: Vec<String>,
     /// The ids of `checked`, in the same order. Absent before version 0.7.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -31,11 +31,11 @@ pub struct ClusterStatus {
     pub unchecked_ids: Vec<String>,
     /// Each problem once, however many hosts report it.
     pub problems: Vec<ClusterProblem>,
-    /// What the list lacks, one sentence each.
+    /// What is missing from the list, one sentence each.
     pub notes: Vec<String>,
 }
 
-/// A problem, and who has it.
+/// A problem and the hosts that report it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -94,7 +94,7 @@ impl HostProblems {
     /// Reads the answer of a member, which may not have kept to the limits.
     pub(crate) fn read(json: &str) -> Result<HostProblems, String> {
         if json.len() > MAX_HOST_PROBLEM_BYTES {
-            return Err(format!("its answer has more than {MAX_HOST_PROBLEM_BYTES} bytes"));
+            return Err(format!("its answer is larger than {MAX_HOST_PROBLEM_BYTES} bytes"));
         }
         let sent: HostProblems =
             serde_json::from_slice(json.as_bytes()).map_err(|e| format!("its answer cannot be decoded: {e}"))?;
@@ -119,7 +119,8 @@ impl ClusterStatus {
                 }
             }
             if left_out > 0 {
-                status.notes.push(format!("{} has {left_out} more problems: run `vxmesh status` there", host.name));
+                let name = &host.name;
+                status.notes.push(format!("{name} has {left_out} more problems: run `vxmesh status` on that host"));
             }
             status.checked.push(host.name);
             status.checked_ids.push(host.id);

@@ -51,7 +51,7 @@ impl EndPattern {
             return Ok(EndPattern { selector, ..EndPattern::parse(service)? });
         }
         if text.contains("://") {
-            return Err("write the URL's host and port, such as example.org:443".to_owned());
+            return Err("write only the URL's host and port, such as example.org:443".to_owned());
         }
 
         // After a slash, a word is a protocol, and a number is a prefix length.
@@ -86,14 +86,14 @@ pub(crate) fn parse_selector(text: &str) -> Result<Selector, String> {
     // A mistyped address must not pass as a name.
     let is_numeric = text.matches('.').count() >= 2 && text.chars().all(|c| c.is_ascii_digit() || c == '.');
     if is_numeric || text.contains([':', '/']) {
-        return Err("write an address or a subnet as 10.1.0.2, 10.1.0.0/24 or [fd00::2]:80".to_owned());
+        return Err("write an address or subnet, such as 10.1.0.2, 10.1.0.0/24 or [fd00::2]:80".to_owned());
     }
 
     let name = text.strip_suffix('.').unwrap_or(text);
     match name.strip_prefix("*.") {
         Some(domain) if is_name(domain) => Ok(Selector::Subdomains(format!(".{domain}"))),
         None if is_name(name) => Ok(Selector::Name(name.to_owned())),
-        _ if name.contains('=') => Err("give a label with --label".to_owned()),
+        _ if name.contains('=') => Err("use --label to filter by label".to_owned()),
         _ => Err("write one name, address or subnet, such as db, db:5432, 10.1.0.0/24 or *.example.org".to_owned()),
     }
 }
@@ -171,9 +171,9 @@ pub(crate) fn parse_option<T>(
 ) -> Result<Option<T>, String> {
     let Some(text) = text else { return Ok(None) };
     if text.len() > MAX_CONDITION_LEN {
-        return Err(format!("--{option} has {} bytes: give {MAX_CONDITION_LEN} at most", text.len()));
+        return Err(format!("--{option} is {} bytes long: the maximum is {MAX_CONDITION_LEN}", text.len()));
     }
-    parse(text).map(Some).map_err(|help| format!("--{option} {text:?} is not understood: {help}"))
+    parse(text).map(Some).map_err(|help| format!("invalid --{option} {text:?}: {help}"))
 }
 
 /// A parsed [`FlowQuery`].

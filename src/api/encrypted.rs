@@ -23,7 +23,7 @@ pub struct Encrypted {
 pub struct Cipher {
     /// `AEGIS-256X2`, `AES-256-GCM` or `ChaCha20-Poly1305`.
     pub name: String,
-    /// The time to encrypt a full packet, in nanoseconds, measured at the daemon's start.
+    /// Nanoseconds to encrypt a full-size packet, measured when the daemon starts.
     pub nanoseconds: u64,
 }
 
@@ -45,8 +45,7 @@ pub struct EncryptedNetwork {
     pub clear_sent: u64,
     /// Plaintext frames of this network that the last check before a TAP dropped. Always 0, barring a bug.
     pub clear_accepted: u64,
-    /// Hosts with endpoints of this network and without a session. No frames of the network pass
-    /// between them and this host.
+    /// Hosts that have endpoints on this network but no session with this host, so no frames pass.
     pub unreachable: Vec<Unreachable>,
 }
 
@@ -70,7 +69,7 @@ pub struct Session {
     pub wanted: bool,
     /// The cipher; `null` if there is no session.
     pub cipher: Option<String>,
-    /// The age of the session, in seconds. Handshakes replace its keys, and do not end it.
+    /// The session's age in seconds. Handshakes replace its keys without ending it.
     pub age: Option<u64>,
     /// The same as `age`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,6 +87,6 @@ pub struct Session {
     pub opened: u64,
     /// Dropped datagrams from the host's address, by reason.
     pub drops: BTreeMap<String, u64>,
-    /// The reason why there is no session, or will soon be none: one sentence.
+    /// Why there is no session, or why it will end soon: one sentence.
     pub trouble: Option<String>,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What the error responses of all versions have.
+/// The error fields common to all versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Error {
@@ -18,18 +18,18 @@ pub struct ErrorDetails {
     /// What all versions have.
     #[serde(flatten)]
     pub error: Error,
-    /// What programs decide by, since the sentence may change. Absent before version 0.5.
+    /// A stable code for programs, since the message may change. Absent before version 0.5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<ErrorCode>,
 }
 
-/// Why a request has failed.
+/// Why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ErrorCode {
-    /// The request is wrong in itself.
+    /// The request is invalid.
     Invalid,
     /// The daemon does not know the route, the method, or a field or variant of the request. A later version may.
     UnknownRequest,
@@ -37,13 +37,13 @@ pub enum ErrorCode {
     Forbidden,
     /// The request names an object that does not exist.
     NotFound,
-    /// The request conflicts with what exists, or a name in it stands for several objects.
+    /// The request conflicts with the current state, or a name in it is ambiguous.
     Conflict,
-    /// The request's body has not arrived in time.
+    /// The request body did not arrive in time.
     Timeout,
     /// The request's body is too large.
     TooLarge,
-    /// The system has failed.
+    /// An internal or system error occurred.
     Failed,
     /// A code that only a later version knows.
     #[serde(other)]

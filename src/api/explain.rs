@@ -21,7 +21,7 @@ pub struct Explain {
     pub to: String,
 }
 
-/// A request to try a published port as clients outside the cluster do.
+/// A request to test a published port as an external client would.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -47,7 +47,10 @@ impl ExplainIngress {
                 let host = if is_any { None } else { Some(host) };
                 Ok((host, port, protocol))
             }
-            _ => Err(format!("{:?} is no published port: write :8080, :53/udp, or host-a:8080 for one host", self.to)),
+            _ => Err(format!(
+                "{:?} is not a valid published port: write :8080 or :53/udp, or host-a:8080 for a single host",
+                self.to
+            )),
         }
     }
 }
@@ -68,7 +71,7 @@ impl FromStr for Destination {
         let destination = if text.contains("://") { parse_url(text.trim()) } else { parse_host_port(text.trim()) };
         destination.ok_or_else(|| {
             format!(
-                "{text:?} is no destination: write a name or an address, and a port, such as db:5432, \
+                "{text:?} is not a valid destination: write a name or an address with a port, such as db:5432, \
                  192.0.2.7:53/udp or [fd00::7]:80"
             )
         })
@@ -152,7 +155,7 @@ pub struct Explanation {
 pub struct Step {
     /// `source`, `name`, `route`, `backend`, `port`, `path`, `interface`, `policy`, `listener` or `connect`.
     pub step: String,
-    /// The node that performed the step.
+    /// The host that performed the step.
     pub node_name: String,
     /// The step's result.
     pub result: StepResult,
@@ -168,7 +171,7 @@ named! {
     pub enum StepResult {
         /// The step found no problem.
         Ok = "ok",
-        /// Something is wrong, but connections can work: a small path MTU, or one address family of two.
+        /// Something is wrong, but connections can work: the path MTU is small, or only one address family works.
         Impaired = "impaired",
         /// Packets get no further than this step.
         Failed = "failed",

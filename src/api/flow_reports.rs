@@ -18,31 +18,31 @@ pub struct FlowQuery {
     /// (also `*.example.org`), or `outside`. `:PORT` and `/PROTOCOL` may follow.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// The server, in the same forms as `from`. For DNS queries, the name that was asked for.
+    /// The server, in the same forms as `from`. For DNS queries, the queried name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
     /// The client or the server, in the same forms as `from`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
-    /// The port of either end: numbers and ranges with commas between them, such as `80,8000-8100`.
+    /// The port of either end: comma-separated numbers and ranges, such as `80,8000-8100`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<String>,
-    /// `tcp`, `udp`, `sctp`, `icmp`, `arp`, `dns` or an IP protocol number; several with commas between them.
+    /// A comma-separated list of `tcp`, `udp`, `sctp`, `icmp`, `arp`, `dns` or IP protocol numbers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
     /// The name of the network of either end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Labels that one end has all of: `KEY` or `KEY=VALUE`, with commas between them.
+    /// Comma-separated labels (`KEY` or `KEY=VALUE`) that must all match one end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
-    /// Only connections with a packet in the last so many seconds.
+    /// Only connections active within this many seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<u64>,
-    /// Only what has failed, or what a rule would refuse without its dry run.
+    /// Only failed connections, including those a dry-run rule would refuse.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
-    /// Only the latest this many; at most, and by default, [`super::MOST_FLOWS`].
+    /// Return only this many recent entries. The default and maximum is [`super::MOST_FLOWS`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last: Option<usize>,
     /// A cursor: `next` of an earlier response. Only connections that have since ended, or have been reported as still
@@ -62,13 +62,13 @@ impl From<FlowFilter> for FlowQuery {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct RefusingRule {
-    /// The rule, or why no rule allows it, for display; `None` if no rule stands in the way.
+    /// The blocking rule, or why no rule allows the connection, for display; `None` if the rules allow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
     /// The id of a `deny` rule, as in `vxmesh policy ls`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule_id: Option<String>,
-    /// Whether the rule only reports, so that the packets pass.
+    /// Whether the rule is a dry run, so the packets pass.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
 }
@@ -79,28 +79,28 @@ pub struct RefusingRule {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Workloads {
-    /// The client's.
+    /// The client's workload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_workload: Option<String>,
-    /// The server's.
+    /// The server's workload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_workload: Option<String>,
 }
 
 named! {
-    /// How far a connection whose packets pass has come.
+    /// The state of a forwarded connection.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
     #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
     #[serde(rename_all = "kebab-case")]
     #[non_exhaustive]
     pub enum FlowState {
-        /// The SYN or the ping waits for its answer.
+        /// The SYN or ping has not been answered yet.
         Connecting = "connecting",
         /// The connection is established.
         Open = "open",
-        /// The server has sent no datagram. Some never do, such as those of syslog.
+        /// The server has not sent any datagram. Some, such as syslog servers, never do.
         NoReply = "no-reply",
-        /// The connection has ended in order, or has timed out.
+        /// The connection closed normally or timed out.
         Closed = "closed",
         /// One end has sent a RST.
         Reset = "reset",
@@ -118,7 +118,7 @@ pub struct FlowReport {
     /// The ends, the verdict and the traffic.
     #[serde(flatten)]
     pub flow: Flow,
-    /// `None` unless the verdict is `FORWARDED`, and from hosts of version 0.2.
+    /// `None` unless the verdict is `FORWARDED`; always `None` from version 0.2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<FlowState>,
     /// The workloads.
@@ -140,13 +140,13 @@ pub struct ListCoverage {
     pub next: String,
     /// Hosts that have not answered.
     pub missing: Vec<MissingNode>,
-    /// The names of the hosts in `missing` that are intermittent and away, which is no fault.
+    /// The names of the hosts in `missing` that are intermittent, so their absence is expected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub away: Vec<String>,
-    /// A sentence for each name in the filter that nothing has, or has had lately. The list is empty then.
+    /// A message for each name in the filter that matches nothing current or recent. The list is then empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unknown_names: Vec<String>,
-    /// Other reasons why the list may not be what was meant.
+    /// Other reasons why the results may be unexpected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -174,7 +174,7 @@ pub struct DnsQuery {
     pub node_name: String,
     /// The container.
     pub source: Party,
-    /// The name that was asked for, in lower case.
+    /// The queried name, in lower case.
     pub name: String,
     /// The type of records, such as `AAAA`.
     #[serde(rename = "type")]
@@ -193,7 +193,7 @@ pub struct DnsQuery {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct DnsQueryList {
-    /// The queries, the oldest first.
+    /// The queries, oldest first.
     pub queries: Vec<DnsQuery>,
     /// What the list lacks.
     #[serde(flatten)]
@@ -206,7 +206,7 @@ pub struct DnsQueryList {
 #[serde(default)]
 #[non_exhaustive]
 pub struct TrafficQuery {
-    /// Workloads or containers whose links are folded last, with commas between them.
+    /// Comma-separated workloads or containers whose links are merged last.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub focus: Option<String>,
     /// Only the containers.
@@ -219,17 +219,17 @@ pub struct TrafficQuery {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct TrafficReport {
-    /// All endpoints, the busiest first.
+    /// All endpoints, busiest first.
     pub containers: Vec<ContainerReport>,
-    /// The traffic of the last minute, the largest first. Each byte is in one link.
+    /// The last minute's traffic, largest first. Each byte is counted in one link.
     pub links: Vec<LinkReport>,
     /// Hosts whose traffic is not in the lists.
     pub missing: Vec<MissingNode>,
-    /// The names of the hosts in `missing` that are intermittent and away, which is no fault.
+    /// The names of the hosts in `missing` that are intermittent, so their absence is expected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub away: Vec<String>,
-    /// By how many the links are fewer, because small ones were merged. These have an end of kind `others`, which has
-    /// the name of its workload, or `outside`, or `others`.
+    /// How many links were saved by merging small ones. Merged links have an end of kind `others`, named after its
+    /// workload, `outside` or `others`.
     #[serde(default)]
     pub folded_links: u64,
     /// Why links may be missing, and whose frames a full uplink drops.

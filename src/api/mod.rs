@@ -194,7 +194,7 @@ pub struct EndpointFilter {
     pub netns: Option<String>,
     /// Only endpoints on the daemon's host.
     pub here: bool,
-    /// Include endpoints on nodes that are down.
+    /// Include endpoints on hosts that are down.
     pub away: bool,
 }
 
@@ -253,7 +253,7 @@ pub struct Endpoint {
     pub warnings: Vec<String>,
 }
 
-/// An endpoint, with what only its inspection shows.
+/// An endpoint, with the extra fields that inspecting it returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -261,7 +261,7 @@ pub struct EndpointDetails {
     /// What a list of endpoints has too.
     #[serde(flatten)]
     pub endpoint: Endpoint,
-    /// The labels, by which rules name the container.
+    /// The labels that rules can match.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// The bandwidth limits. Only for local endpoints.
@@ -269,7 +269,7 @@ pub struct EndpointDetails {
     pub rate: Bandwidth,
 }
 
-/// The endpoint that a name stands for in `explain`, `ping` and `capture`.
+/// The endpoint that a name selects in `explain`, `ping` and `capture`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -278,7 +278,7 @@ pub struct ChosenEndpoint {
     pub id: String,
     /// The endpoint's name.
     pub name: String,
-    /// Set if the name is that of a service, of whose backends this is one.
+    /// The service, if the name selected one of its backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
 }
@@ -286,7 +286,7 @@ pub struct ChosenEndpoint {
 impl ChosenEndpoint {
     /// Tells the user which backend was chosen. `None` if the name was the endpoint's own.
     pub(crate) fn choice(&self) -> Option<String> {
-        self.service.as_ref().map(|service| format!("{} stands for service {service}", self.name))
+        self.service.as_ref().map(|service| format!("using {} for service {service}", self.name))
     }
 }
 
@@ -312,7 +312,7 @@ pub enum Holder {
         /// The name of that host.
         node: String,
     },
-    /// A place that only a later version knows.
+    /// A location that only a later version knows.
     #[serde(untagged)]
     Later(Value),
 }
@@ -323,7 +323,7 @@ pub enum Holder {
 pub struct Status {
     /// The daemon's vxmesh version.
     pub version: String,
-    /// The node's name.
+    /// The host's name.
     pub name: String,
     /// The daemon's process id.
     pub pid: u32,
@@ -363,7 +363,7 @@ pub struct Status {
     pub problems: Vec<Problem>,
 }
 
-/// The state of the daemon, with what later versions have added.
+/// The daemon's state, with fields added in later versions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -374,10 +374,10 @@ pub struct StatusDetails {
     /// The `--uplink` in force: `auto`, `off`, or a rate in bits such as `18mbit`. Absent before version 0.5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uplink: Option<String>,
-    /// Only while frames wait for the line to other hosts. That is no problem, since each sender gets its share.
+    /// Present while the uplink is saturated. This is not a problem: each sender gets its share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_uplink: Option<FullUplink>,
-    /// What is no problem, but could be better, one sentence each.
+    /// Suggestions that are not problems, one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// Only if the daemon runs with `--user`.
@@ -391,12 +391,12 @@ pub struct StatusDetails {
     pub config_file: Option<String>,
 }
 
-/// What restricts a daemon that has given up root.
+/// The restrictions on a daemon that has dropped root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Confinement {
-    /// The user that the daemon has become.
+    /// The user that the daemon runs as.
     pub user: String,
     /// Why Landlock does not restrict its files. Absent if it does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -406,17 +406,17 @@ pub struct Confinement {
     pub seccomp_error: Option<String>,
 }
 
-/// What a full uplink has carried in the last second.
+/// The traffic on a saturated uplink in the last second.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct FullUplink {
     /// The rate of all senders, with the outer headers.
     pub bits_per_second: u64,
-    /// The largest senders, the largest first.
+    /// The top senders, largest first.
     pub senders: Vec<UplinkSender>,
-    /// Whether frames pass the fair queues, because the kernel's queue stays long without them. `senders` is empty
-    /// then, and the rate lacks the outer Ethernet, IP and UDP headers.
+    /// Whether frames bypass the fair queues because the kernel's queue stays long regardless. `senders` is then empty,
+    /// and the rate excludes the outer Ethernet, IP and UDP headers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bypassed: bool,
 }
@@ -439,8 +439,8 @@ impl std::fmt::Display for FullUplink {
         if self.bypassed {
             return write!(
                 f,
-                "the uplink is full, and containers get {} without fair queues: other programs of this host fill it, \
-                 it is very slow, or the CPU is overloaded",
+                "the uplink is full, and containers get {} without fair queueing: other programs on this host are \
+                 saturating it, the link is very slow, or the CPU is overloaded",
                 megabits(self.bits_per_second)
             );
         }
@@ -512,7 +512,7 @@ pub struct Underlay {
     /// This host's own address, if it is behind NAT and therefore has another VTEP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_address: Option<IpAddr>,
-    /// Set with `--behind-nat`. The VTEP is then a name, which no packet has as its address.
+    /// Set with `--behind-nat`. The VTEP is then only an identifier, never used in packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behind_nat: Option<BehindNat>,
     /// The interface with the VTEP, or with the local address. Empty while the daemon waits for its first address.
@@ -535,11 +535,11 @@ pub struct OffloadState {
     pub reason: String,
 }
 
-/// A log record of a node, at level `info` or above.
+/// A log record of a host, at level `info` or above.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Event {
-    /// The event's id. A node's ids increase, also across restarts.
+    /// The event's id. A host's ids increase, also across restarts.
     pub id: u64,
     /// The host's name.
     pub node: String,

@@ -10,14 +10,13 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct BehindNat {
-    /// Where a public member sees this host's datagrams come from; `None` until one has answered.
+    /// This host's address as seen by a public member; `None` until one has answered.
     pub public_address: Option<SocketAddr>,
     /// The members through which requests reach this host.
     pub relays: Vec<String>,
 }
 
-/// The way of the frames between two nodes, of which one or both are behind NAT. Without `address` and `relay`, there
-/// is none.
+/// The path between two hosts when at least one is behind NAT. Without `address` and `relay`, no path exists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -28,7 +27,7 @@ pub struct NatPath {
     pub relay: Option<String>,
     /// Why the path is not direct, as a keyword for programs, such as `punching` or `unreachable`.
     pub reason: Option<String>,
-    /// The same for people.
+    /// The reason in human-readable form.
     pub explanation: Option<String>,
 }
 

@@ -32,7 +32,7 @@ pub struct Network {
     /// IP address management.
     #[serde(rename = "IPAM")]
     pub ipam: Ipam,
-    /// Whether the network is closed to the outside and to the hosts.
+    /// Whether the network is isolated from external networks and the hosts.
     pub internal: bool,
     /// The VXLAN network identifier.
     #[serde(rename = "VNI")]
@@ -48,7 +48,7 @@ pub struct Network {
     pub labels: BTreeMap<String, String>,
     /// The hosts with endpoints on this network, and its foreign VTEPs.
     pub peers: Vec<NetworkVtep>,
-    /// Only in the response to the creation: what may need attention, a sentence each.
+    /// Anything that may need attention, one sentence each. Only returned on creation.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -78,7 +78,7 @@ pub struct IpamConfig {
     #[serde(rename = "IPRange", skip_serializing_if = "Option::is_none", default)]
     #[cfg_attr(feature = "testing", schemars(with = "Option<String>"))]
     pub ip_range: Option<IpNet>,
-    /// The router's address.
+    /// The gateway address.
     pub gateway: IpAddr,
 }
 
@@ -107,7 +107,7 @@ pub struct Container {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct NetworkVtep {
-    /// The node's name, or the address of a foreign VTEP.
+    /// The host's name, or the address of a foreign VTEP.
     pub name: String,
     /// The underlay address.
     #[serde(rename = "IP")]

@@ -102,7 +102,7 @@ struct DetachQuery {
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only the schema is used")]
 struct RemovalQuery {
-    /// Answer with status 200, and say what the loss of the service's rules has opened.
+    /// Return status 200, and report what removing the service's rules now allows.
     notes: Option<bool>,
 }
 
@@ -131,17 +131,17 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/endpoints/{endpoint}", "Inspect an endpoint").returns::<EndpointDetails>();
     api.add("DELETE /v1/endpoints/{endpoint}", "Detach an endpoint").query::<DetachQuery>().returns_nothing();
     api.add("GET /v1/endpoints/{endpoint}/ping", "Ping an endpoint").returns::<EndpointPing>();
-    api.add("POST /v1/endpoints/{endpoint}/hosts", "Tell the rules of names in /etc/hosts")
+    api.add("POST /v1/endpoints/{endpoint}/hosts", "Register /etc/hosts names for domain rules")
         .takes::<StaticHosts>().returns_nothing();
-    api.add("POST /v1/endpoints/{endpoint}/flush", "Before a detach, list what the edge process has yet to deliver")
+    api.add("POST /v1/endpoints/{endpoint}/flush", "List undelivered outbound data before a detach")
         .returns::<Vec<ConnectionBacklog>>();
     api.add("POST /v1/endpoints/{endpoint}/capture", "Capture frames; root only")
         .takes::<CapturePoll>().returns::<CaptureBatch>();
 
-    api.add("GET /v1/traffic", "Traffic of all containers").query::<TrafficQuery>().returns::<TrafficReport>();
-    api.add("GET /v1/flows", "Connections of all hosts").query::<FlowQuery>().returns::<FlowList>();
-    api.add("GET /v1/dns/queries", "DNS queries of all containers").query::<FlowQuery>().returns::<DnsQueryList>();
-    api.add("GET /v1/names/{name}", "The endpoint that stands for a container or service").returns::<ChosenEndpoint>();
+    api.add("GET /v1/traffic", "Traffic for all containers").query::<TrafficQuery>().returns::<TrafficReport>();
+    api.add("GET /v1/flows", "Connections on all hosts").query::<FlowQuery>().returns::<FlowList>();
+    api.add("GET /v1/dns/queries", "DNS queries from all containers").query::<FlowQuery>().returns::<DnsQueryList>();
+    api.add("GET /v1/names/{name}", "Resolve a container or service name to an endpoint").returns::<ChosenEndpoint>();
     api.add("POST /v1/explain", "Test the path to a destination").takes::<Explain>().returns::<Explanation>();
     api.add("POST /v1/explain/ingress", "Test a published port on each host")
         .takes::<ExplainIngress>().returns::<Explanation>();
@@ -157,40 +157,41 @@ fn add_routes(api: &mut OpenApi) {
 
     api.add("GET /v1/policy", "List rules").query::<PolicyFilter>().returns::<Policy>();
     api.add("POST /v1/policy", "Add and remove rules").takes::<PolicyChange>().returns::<PolicyChanged>();
-    api.add("POST /v1/policy/check", "Judge a connection").takes::<PolicyCheck>().returns::<PolicyDecision>();
-    api.add("GET /v1/policy/suggestions", "The targets that a subject has called")
+    api.add("POST /v1/policy/check", "Check whether a connection is allowed")
+        .takes::<PolicyCheck>().returns::<PolicyDecision>();
+    api.add("GET /v1/policy/suggestions", "The targets that a subject has connected to")
         .query::<PolicyFilter>().returns::<PolicySuggestions>();
-    api.add("GET /v1/policy/labels", "The labels of endpoints, by their ids")
+    api.add("GET /v1/policy/labels", "Endpoint labels, by endpoint id")
         .returns::<BTreeMap<String, BTreeMap<String, String>>>();
     api.add("POST /v1/policy/networks", "Create a network with rules").takes::<NetworkWithRules>().creates::<Network>();
     api.add("POST /v1/policy/endpoints", "Attach a container with labels and rules")
         .takes::<AttachWithPolicy>().creates::<Endpoint>();
 
     api.add("GET /v1/manifest", "Export networks, services and rules").returns::<ManifestExport>();
-    api.add("POST /v1/manifest/check", "What a manifest would change, and what is wrong with it")
+    api.add("POST /v1/manifest/check", "Validate a manifest and preview its changes")
         .takes::<ManifestRequest>().returns::<ManifestOutcome>();
     api.add("POST /v1/manifest/apply", "Apply a manifest").takes::<ManifestRequest>().returns::<ManifestOutcome>();
     api.add("GET /v1/config", "The configuration in effect").returns::<std::collections::BTreeMap<String, Value>>();
 
     api.add("GET /v1/cluster", "Inspect the cluster").returns::<Cluster>();
-    api.add("GET /v1/cluster/status", "The problems of all hosts").returns::<ClusterStatus>();
+    api.add("GET /v1/cluster/status", "Problems on all hosts").returns::<ClusterStatus>();
     api.add("POST /v1/cluster/init", "Set up a cluster").takes::<ClusterInit>().returns::<Cluster>();
     api.add("GET /v1/cluster/token", "The join token").returns::<Token>();
     api.add("POST /v1/cluster/token/rotate", "Replace the join token").returns::<Token>();
-    api.add("POST /v1/cluster/key/rotate", "Replace the key of control traffic").returns::<Cluster>();
+    api.add("POST /v1/cluster/key/rotate", "Replace the control traffic key").returns::<Cluster>();
     api.add("POST /v1/cluster/join", "Join a cluster").takes::<ClusterJoin>().returns::<Joined>();
-    api.add("POST /v1/cluster/invite", "Admit a host that waits").takes::<ClusterInvite>().returns::<Joined>();
+    api.add("POST /v1/cluster/invite", "Admit a waiting host").takes::<ClusterInvite>().returns::<Joined>();
     api.add("POST /v1/cluster/leave", "Leave the cluster").takes::<ClusterLeave>().returns_nothing();
-    api.add("POST /v1/cluster/recover", "Remove all silent nodes without a quorum; returns their names")
+    api.add("POST /v1/cluster/recover", "Remove all unreachable hosts without voting; returns their names")
         .returns::<Vec<String>>();
 
-    api.add("GET /v1/nodes", "List nodes").returns::<Vec<NodeDetails>>();
-    api.add("GET /v1/nodes/{node}", "Inspect a node").returns::<NodeDetails>();
-    api.add("DELETE /v1/nodes/{node}", "Remove a node, or several that commas separate").returns_nothing();
-    api.add("POST /v1/nodes/{node}/update", "Change a node's availability").takes::<NodeUpdate>().returns::<Node>();
-    api.add("POST /v1/nodes/{node}/drain", "Drain a node, and wait for its backends' connections")
+    api.add("GET /v1/nodes", "List hosts").returns::<Vec<NodeDetails>>();
+    api.add("GET /v1/nodes/{node}", "Inspect a host").returns::<NodeDetails>();
+    api.add("DELETE /v1/nodes/{node}", "Remove hosts, given as a comma-separated list").returns_nothing();
+    api.add("POST /v1/nodes/{node}/update", "Change a host's availability").takes::<NodeUpdate>().returns::<Node>();
+    api.add("POST /v1/nodes/{node}/drain", "Drain a host and wait for connections to finish")
         .takes::<NodeDrain>().returns::<DrainedNode>();
-    api.add("GET /v1/nodes/{node}/ping", "Test the ports and the path MTU to a node").returns::<PingDetails>();
+    api.add("GET /v1/nodes/{node}/ping", "Test the ports and the path MTU to a host").returns::<PingDetails>();
     api.add("GET /v1/nodes/{node}/events", "Another host's events").query::<EventsQuery>().returns::<Vec<Event>>();
 }
 
@@ -226,8 +227,8 @@ fn document() -> Value {
             "title": "vxmesh",
             "version": "1",
             "description": format!(
-                "The daemon's API, over the unix socket {DEFAULT_SOCKET}. A network, endpoint, \
-                 service or node in a path is a name, an id, or an unambiguous prefix of an id."
+                "The daemon's API, served on the Unix socket {DEFAULT_SOCKET}. Paths identify a network, endpoint, \
+                 service or host by name, id or unique id prefix."
             ),
         },
         "paths": api.paths,

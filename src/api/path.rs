@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::nat::NatPath;
 
-/// The state of the VXLAN path between this node and another.
+/// The state of the VXLAN path between this host and another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct DataPath {
@@ -15,12 +15,12 @@ pub struct DataPath {
     /// The same as `round_trip`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_microseconds: Option<u64>,
-    /// For how long nothing from this node has reached the other, in seconds; `None` if the path works.
+    /// Seconds since anything from this host reached the other; `None` if the path works.
     pub silent: Option<u64>,
     /// The same as `silent`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_seconds: Option<u64>,
-    /// Whether frames from the node arrive here.
+    /// Whether frames from the host arrive here.
     pub arrives: bool,
 }
 
@@ -28,9 +28,9 @@ pub struct DataPath {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Ping {
-    /// The node's name.
+    /// The host's name.
     pub node: String,
-    /// The node's address.
+    /// The host's address.
     pub vtep: IpAddr,
     /// The port of control traffic.
     pub control_port: u16,
@@ -40,9 +40,9 @@ pub struct Ping {
     pub control_tcp: Option<u64>,
     /// Control traffic over UDP.
     pub control_udp: Option<u64>,
-    /// The VXLAN port, from this host to the node.
+    /// The VXLAN port, from this host to the other.
     pub data_there: Option<u64>,
-    /// The VXLAN port, from the node to this host.
+    /// The VXLAN port, from the other host to this one.
     pub data_back: Option<u64>,
     /// The same as `control_tcp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -56,11 +56,11 @@ pub struct Ping {
     /// The same as `data_back`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_back_microseconds: Option<u64>,
-    /// The path MTU to the node, in bytes.
+    /// The path MTU to the host, in bytes.
     pub packet: Option<u16>,
     /// The largest IP packet that the interfaces of both hosts allow, in bytes.
     pub packet_limit: u16,
-    /// The way of the frames, if the node or this host is behind NAT. Gossip then takes the data port, too.
+    /// The path that frames take, if either host is behind NAT. Gossip then also uses the data port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<NatPath>,
 }
@@ -76,19 +76,19 @@ impl Ping {
         match self {
             // `path` is set if this host or the node is behind NAT. A public member is one that is not.
             Ping { path: Some(_), control_tcp: None, control_udp: None, .. } => Some(format!(
-                "{node} does not answer: start its daemon, and see that hosts behind NAT reach TCP and UDP of the \
-                 public members"
+                "{node} does not answer: start its daemon, and check that hosts behind NAT can reach the public \
+                 members over TCP and UDP"
             )),
             Ping { path: Some(_), control_tcp: None, .. } => {
-                Some(format!("requests do not reach {node}, although frames do: see `vxmesh status` there"))
+                Some(format!("{node} receives VXLAN frames but not control requests: run `vxmesh status` there"))
             }
             // With NAT, control datagrams use the data port too, so all three probes test the same port.
             Ping { path: Some(_), control_udp, data_there, data_back, .. }
                 if control_udp.is_none() || data_there.is_none() || data_back.is_none() =>
             {
                 Some(format!(
-                    "UDP {data_port} between {here} and {node} does not pass: let UDP out at the router of a host \
-                     behind NAT, and open UDP {data_port} at the public members"
+                    "UDP {data_port} between {here} and {node} is blocked: allow outgoing UDP on the NAT router, and \
+                     open UDP {data_port} on the public members"
                 ))
             }
 
@@ -105,8 +105,8 @@ impl Ping {
 
             // All ports answer, but the path MTU (`packet`) may be less than the interfaces allow (`packet_limit`).
             Ping { packet, .. } if *packet != Some(*packet_limit) => Some(format!(
-                "packets of {packet_limit} bytes do not arrive at {node}: containers use smaller ones, which are \
-                 slower; repair the path, or give the interfaces of both hosts the MTU that it takes"
+                "packets of {packet_limit} bytes do not arrive at {node}, so containers use smaller packets, which is \
+                 slower: fix the path, or lower the MTU on both hosts to match it"
             )),
             _ => None,
         }
@@ -114,21 +114,21 @@ impl Ping {
 }
 
 fn closed_port_advice(port: &str) -> String {
-    format!("{port} does not arrive: open it in firewalls and security groups")
+    format!("{port} does not arrive: open the port in firewalls and security groups")
 }
 
-/// The loss on the VXLAN path between this node and another.
+/// The loss on the VXLAN path between this host and another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ProbeLoss {
-    /// The share of probes that are lost on the way there or back.
+    /// The percentage of probes lost in either direction.
     pub percent: u8,
-    /// Whether the loss is high and has lasted, which is a problem in `status`.
+    /// Whether the loss is persistently high, which `status` reports as a problem.
     pub lasting: bool,
 }
 
-/// The result of `vxmesh ping`, with what later versions have added.
+/// The result of `vxmesh ping`, with fields added in later versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -193,7 +193,7 @@ mod tests {
             (Ping { control_udp: None, ..ping() }, "UDP 7946 between"),
             (Ping { data_there: None, ..ping() }, "UDP 4789 to h2"),
             (Ping { data_back: None, ..ping() }, "UDP 4789 from h2"),
-            (Ping { control_udp: None, path: Some(NatPath::default()), ..ping() }, "let UDP out"),
+            (Ping { control_udp: None, path: Some(NatPath::default()), ..ping() }, "allow outgoing UDP"),
             (Ping { packet: Some(1400), ..ping() }, "packets of 1500 bytes"),
         ] {
             let advice = found.advice("h1").unwrap();

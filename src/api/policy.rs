@@ -18,7 +18,7 @@ use vxmesh_datapath::core::policy::{Action, Direction, RuleSpec};
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct PolicyFilter {
-    /// Only the rules that this subject obeys: for a container, also those of its service, labels and network.
+    /// Only rules that apply to this subject. For a container, this includes those of its service, labels and network.
     pub subject: Option<String>,
 }
 
@@ -30,7 +30,7 @@ pub struct PolicyFilter {
 pub struct Policy {
     /// Sorted by subject.
     pub rules: Vec<PolicyRule>,
-    /// Where rules do not hold as they seem to, one sentence each.
+    /// Cases where rules may not apply as expected, one sentence each.
     pub warnings: Vec<String>,
 }
 
@@ -45,7 +45,7 @@ pub struct PolicyRule {
     pub subject: String,
     /// Whether the rule allows or denies.
     pub action: Action,
-    /// Who begins the connections.
+    /// Which side opens the connections.
     pub direction: Direction,
     /// The other end, and the server's ports.
     pub target: String,
@@ -53,14 +53,14 @@ pub struct PolicyRule {
     pub dry_run: bool,
 }
 
-/// Changes the rules of one subject, all at once.
+/// Changes one subject's rules atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct PolicyChange {
-    /// A container, a service or a network, by name or id, or a label as `KEY=VALUE`. `container:`, `service:` or
-    /// `network:` before a name says which is meant. May be left out if the change only removes rules by their ids.
+    /// A container, service or network (by name or id), or a `KEY=VALUE` label. Prefix a name with `container:`,
+    /// `service:` or `network:` to disambiguate. Optional if the change only removes rules by id.
     pub subject: Option<String>,
     /// Rules to add.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -71,7 +71,7 @@ pub struct PolicyChange {
     /// Whether the targets of `remove` mean ingress rules only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub remove_ingress: bool,
-    /// Whether all rules go that `add` does not have.
+    /// Whether to remove all rules not in `add`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
 }
@@ -82,11 +82,11 @@ pub struct PolicyChange {
 #[serde(default)]
 #[non_exhaustive]
 pub struct PolicyChanged {
-    /// The rules of `add`, also those that the subject had already.
+    /// The rules in `add`, including those the subject already had.
     pub added: Vec<PolicyRule>,
-    /// The rules that have gone.
+    /// The removed rules.
     pub removed: Vec<PolicyRule>,
-    /// What follows from the change, such as that a subject is open again. One sentence each.
+    /// Consequences of the change, such as a subject becoming unrestricted. One sentence each.
     pub notes: Vec<String>,
 }
 
@@ -100,9 +100,9 @@ pub struct PolicyCheck {
     pub subject: String,
     /// A domain, an address, a container or a service, with the server's port; or a URL.
     pub target: String,
-    /// Who begins the connection.
+    /// Which side opens the connection.
     pub direction: Direction,
-    /// How long to wait for a domain's addresses, if less than five seconds. Without any, it counts as public.
+    /// How long to wait for DNS, up to five seconds. An unresolved domain counts as public.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lookup_timeout_ms: Option<u64>,
 }
@@ -119,20 +119,20 @@ pub struct PolicyDecision {
     pub dry_run: bool,
     /// One sentence.
     pub reason: String,
-    /// The rule that has decided; `null` if none matches.
+    /// The deciding rule; `null` if none matches.
     pub rule: Option<PolicyRule>,
-    /// The other end's address that was judged. Missing for a domain that has not been resolved.
+    /// The remote address that was checked. Missing for an unresolved domain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
 }
 
-/// The names that a container finds in its /etc/hosts, and therefore never asks for.
+/// The names in a container's /etc/hosts, which it never looks up in DNS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct StaticHosts {
-    /// The addresses of each name. For a day, rules by domain take them for answers of the resolver.
+    /// The addresses of each name. Domain rules treat them as DNS answers for one day.
     pub names: BTreeMap<String, Vec<IpAddr>>,
     /// The short forms of each name, such as `mirror` for `mirror.corp.example`. At the name's addresses, such a TLS
     /// server name or HTTP host counts as the name itself, until the daemon restarts.
@@ -146,15 +146,15 @@ pub struct StaticHosts {
 #[serde(default)]
 #[non_exhaustive]
 pub struct PolicySuggestions {
-    /// The targets of connections that have passed.
+    /// The targets of successful connections.
     pub targets: Vec<String>,
     /// The targets of attempts that were refused.
     pub refused: Vec<String>,
-    /// Servers outside that were reached by a name without a dot, such as `db:5432`. In a rule, that name would mean a
+    /// External servers reached by a name without a dot, such as `db:5432`. In a rule, that name would mean a
     /// container.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub short_names: Vec<String>,
-    /// What the lists lack, one sentence each.
+    /// What the lists omit, one sentence each.
     pub warnings: Vec<String>,
 }
 
@@ -166,7 +166,7 @@ pub struct PolicySuggestions {
 pub struct NetworkWithRules {
     /// The network.
     pub network: NewNetwork,
-    /// They hold from each container's first packet.
+    /// The rules, enforced from each container's first packet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<RuleSpec>,
 }
@@ -179,22 +179,22 @@ pub struct NetworkWithRules {
 pub struct AttachWithPolicy {
     /// The interface.
     pub endpoint: NewEndpoint,
-    /// At most 64, of 8 KiB in all. Rules can name them as subjects and as targets.
+    /// Up to 64 labels, 8 KiB in total. Rules can use them as subjects and targets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// They hold from the first packet.
+    /// The rules, enforced from the first packet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<RuleSpec>,
     /// The container's bandwidth limits.
     #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
     pub rate: Bandwidth,
-    /// Whether the container's engine has failed to tell its labels. The daemon reports that as a problem.
+    /// Whether the container engine failed to provide the labels. The daemon reports this as a problem.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub labels_unknown: bool,
     /// Whether the container may reach this host's addresses.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_gateway: bool,
-    /// The resolvers for the container's outside names, at most 3; the daemon's if there are none.
+    /// Up to 3 resolvers for external names; defaults to the daemon's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<IpAddr>,
 }

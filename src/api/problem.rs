@@ -14,13 +14,13 @@ pub struct Problem {
     /// and later versions may add more.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// The name of the node, network, service or endpoint, the address, or the directory. Several services are
+    /// The name of the host, network, service or endpoint, the address, or the directory. Several services are
     /// separated by commas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object: Option<String>,
 }
 
-/// A problem, with what later versions have added.
+/// A problem, with fields added in later versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -72,13 +72,13 @@ pub struct ProblemParts {
     /// What is wrong, in about twelve words. Absent before version 0.6, as are `effect`, `cause` and `remedies`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub summary: String,
-    /// What follows from it.
+    /// The problem's effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effect: Option<String>,
-    /// Why it is so.
+    /// The problem's cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// What to do, the likeliest first.
+    /// Possible fixes, most likely first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub remedies: Vec<Remedy>,
 }
@@ -109,7 +109,7 @@ fn capitalized(text: &str) -> String {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Remedy {
-    /// The case in which it applies, such as `if both hosts run`; `or` for an alternative to the remedy before.
+    /// When it applies, such as `if both hosts run`; `or` marks an alternative to the previous remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub when: Option<String>,
     /// What to do.

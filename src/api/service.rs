@@ -53,7 +53,7 @@ pub struct Service {
     pub warnings: Vec<String>,
 }
 
-/// A service, with the settings that version 0.4 and later ones have added.
+/// A service, with settings added since version 0.4.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -61,7 +61,7 @@ pub struct ServiceDetails {
     /// What daemons of all versions show.
     #[serde(flatten)]
     pub service: Service,
-    /// Whether each host gives new flows to its own backends, while one of them is ready.
+    /// Whether each host prefers its own ready backends for new flows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prefer_local: bool,
     /// Published ports that Docker opens itself, with the kernel's ip_vs. Their clients bypass vxmesh.
@@ -109,7 +109,7 @@ pub struct Backend {
     pub weight: u16,
     /// The endpoint's state.
     pub state: BackendState,
-    /// Why the endpoint takes no new flows, and what to do: one sentence.
+    /// Why the endpoint gets no new flows, and what to do: one sentence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
@@ -128,7 +128,7 @@ named! {
         Unhealthy = "unhealthy",
         /// The endpoint accepts no new flows, and is about to be detached.
         Draining = "draining",
-        /// The endpoint's node is down, or the data path between it and the queried node does not work.
+        /// The endpoint's host is down, or the data path between it and the queried host does not work.
         Away = "host away",
         /// The service is not on the endpoint's network.
         OffNetwork = "off network",

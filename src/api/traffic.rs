@@ -27,7 +27,7 @@ named! {
         Gateway = "gateway",
         /// An address outside the cluster.
         Outside = "outside",
-        /// Several parties that are too many to list one by one. The name is their workload, `outside` or `others`.
+        /// Several parties, too many to list individually. The name is their workload, `outside` or `others`.
         Others = "others",
         /// Another address of a network, or a kind of a later version.
         #[serde(other)]
@@ -41,7 +41,7 @@ named! {
 pub struct Party {
     /// What this end is.
     pub kind: PartyKind,
-    /// The name, or else the address. Outside, the name is the one that the container has asked DNS for.
+    /// The name, or the address if there is none. For external servers, the name the container resolved.
     pub name: String,
     /// The id of a container's endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -57,7 +57,7 @@ pub struct Party {
     pub service: Option<String>,
 }
 
-/// The service that a client has called.
+/// The service that a client connected to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct CalledService {
@@ -144,22 +144,22 @@ impl From<traffic::TrafficTotals> for Amounts {
 pub struct Flow {
     /// The time of the first packet: RFC 3339, UTC.
     pub time: String,
-    /// The node that reports the connection: the client's, if the client is a container.
+    /// The host that reports the connection: the client's, if the client is a container.
     pub node_name: String,
-    /// `EGRESS` if the client is a container on that node, else `INGRESS`.
+    /// `EGRESS` if the client is a container on that host, else `INGRESS`.
     pub traffic_direction: String,
     /// The client.
     pub source: Party,
     /// The server; for a virtual IP, the chosen backend.
     pub destination: Party,
-    /// The service that the client has called.
+    /// The service that the client connected to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_service: Option<CalledService>,
     /// The addresses.
     #[serde(rename = "IP")]
     pub ip: FlowAddresses,
-    /// One key: `TCP`, `UDP`, `SCTP`, `ICMPv4`, `ICMPv6`, or another protocol's number. `ARP` and `NDP` stand for a
-    /// call to an address that nobody has, and `DNS` for a name that a rule has refused.
+    /// One key: `TCP`, `UDP`, `SCTP`, `ICMPv4`, `ICMPv6`, or another protocol's number. `ARP` and `NDP` indicate an
+    /// attempt to reach an unused address, and `DNS` a name refused by a rule.
     pub l4: BTreeMap<String, FlowPorts>,
     /// The connection's outcome.
     #[serde(flatten)]
@@ -252,7 +252,7 @@ pub struct Flows {
     pub missing: Vec<MissingNode>,
 }
 
-/// A node that did not answer the query.
+/// A host that did not answer the query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct MissingNode {
@@ -312,13 +312,13 @@ pub struct Link {
     pub source: Party,
     /// The server.
     pub destination: Party,
-    /// The service that the client has called.
+    /// The service that the client connected to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_service: Option<CalledService>,
     /// As [`FlowAddresses::destination`], if the client is a container and the server is not of kind `others`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_ip: Option<IpAddr>,
-    /// As the key of [`Flow::l4`]; `None` if the link stands for several protocols and ports.
+    /// As the key of [`Flow::l4`]; `None` if the link covers several protocols and ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
     /// The server's port.

@@ -42,18 +42,17 @@ const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 
 /// A userspace VXLAN overlay network for containers
 ///
-/// One daemon on each host carries Ethernet frames between containers through TAP devices, VXLAN (RFC 7348) and UDP
-/// sockets; no kernel module takes part. All other commands talk to the daemon of this host.
+/// A daemon on each host carries Ethernet frames between containers using TAP devices, VXLAN (RFC 7348) and UDP
+/// sockets, with no kernel module. The other commands talk to the local daemon.
 #[derive(Debug, Parser)]
 #[command(name = "vxmesh", version, after_help = CLI_EXAMPLES, max_term_width = 100)]
 pub struct Cli {
-    /// The daemon's API socket [default: /run/vxmesh/vxmesh.sock; that of a daemon without root is in
-    /// $XDG_RUNTIME_DIR/vxmesh]
+    /// The daemon's API socket [default: /run/vxmesh/vxmesh.sock; without root, in $XDG_RUNTIME_DIR/vxmesh]
     #[arg(long, global = true, env = "VXMESH_SOCKET", hide_env_values = true)]
     #[arg(value_name = "PATH", help_heading = GLOBAL_OPTIONS_HEADING)]
     socket: Option<PathBuf>,
 
-    /// Log more to stderr; repeat for more (RUST_LOG overrides this)
+    /// Increase log verbosity on stderr (repeatable; RUST_LOG overrides this)
     #[arg(short, long, global = true, action = clap::ArgAction::Count, help_heading = GLOBAL_OPTIONS_HEADING)]
     verbose: u8,
 

@@ -259,20 +259,20 @@ async fn bad_requests_get_a_sentence_and_change_nothing() {
     daemon.call("POST", "/networks", r#"{"name": "web", "subnets": ["172.31.255.0/24"]}"#).await;
     let large = " ".repeat(5 << 20);
     for (method, path, body, status, part) in [
-        ("POST", "/networks", "{", 400, "no JSON"),
+        ("POST", "/networks", "{", 400, "not valid JSON"),
         ("POST", "/networks", r#"{"name": "x", "foo": 1}"#, 400, "unknown field `foo`"),
         ("POST", "/networks", r#"{"name": 5}"#, 400, "invalid type"),
         ("POST", "/networks", r#"{"name": "x", "vni": 16777216}"#, 400, "24 bits"),
         ("POST", "/networks", &large, 413, "too large"),
-        ("POST", "/networks", r#"{"name": "web"}"#, 409, "exists already"),
-        ("PUT", "/networks/web/vteps/x", "", 400, "no address"),
+        ("POST", "/networks", r#"{"name": "web"}"#, 409, "already exists"),
+        ("PUT", "/networks/web/vteps/x", "", 400, "not a valid address"),
         ("PUT", "/networks/web/vteps/127.0.0.1", "", 400, "own VTEP"),
         ("DELETE", "/networks/web/vteps/192.0.2.9", "", 404, "no foreign VTEP"),
         ("GET", "/networks/none", "", 404, "there is no network \"none\""),
         ("GET", "/endpoints?net=web", "", 400, "unknown field `net`"),
         ("GET", "/nothing", "", 404, "nothing at /v1/nothing"),
-        ("PATCH", "/networks", "", 405, "does not take PATCH"),
-        ("GET", "/networks/%ff", "", 400, "path cannot be read"),
+        ("PATCH", "/networks", "", 405, "does not support PATCH"),
+        ("GET", "/networks/%ff", "", 400, "cannot parse the request path"),
     ] {
         daemon.refused(method, path, body, status, part).await;
     }
@@ -280,10 +280,10 @@ async fn bad_requests_get_a_sentence_and_change_nothing() {
     let own = json!({"pid": std::process::id()});
     for (body, status, part) in [
         (attach(json!({"netns": "vxmesh-none"})), 404, "/run/netns/vxmesh-none"),
-        (attach(json!({"netns": "../x"})), 400, "no namespace's name"),
-        (attach(json!({"netns": "/etc/passwd"})), 400, "no network namespace"),
+        (attach(json!({"netns": "../x"})), 400, "not a valid namespace name"),
+        (attach(json!({"netns": "/etc/passwd"})), 400, "is not a network namespace"),
         (attach(own), 400, "daemon's own network namespace"),
-        (attach(json!({"tap": "vm0"})), 400, "named twice"),
+        (attach(json!({"tap": "vm0"})), 400, "given two names"),
         (attach(json!({"tap": "eth0", "pid": 1})), 400, "no"),
     ] {
         daemon.refused("POST", "/endpoints", &body, status, part).await;
@@ -301,7 +301,7 @@ async fn the_socket_is_for_its_group_and_for_one_daemon() {
     let mode = std::fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o660);
     let message = ApiSocket::bind(&path).unwrap_err().to_string();
-    assert!(message.contains("is listening at"), "{message}");
+    assert!(message.contains("is already listening on"), "{message}");
     drop(first);
     assert!(!path.exists());
 
@@ -382,6 +382,6 @@ async fn services_that_name_one_address_say_which_has_it() {
         let warnings = &shown.iter().find(|s| s.name == name).unwrap().warnings;
         assert!(warnings.iter().any(|w| w.contains(words)), "{name}: {warnings:?}");
     };
-    said("shop", "virtual IP 10.1.0.9 of service shop on network web is named by service cart too, which has it");
-    said("cart", "is named by service shop too, which does not have it");
+    said("shop", "virtual IP 10.1.0.9 of service shop on network web is also claimed by service cart, which has it");
+    said("cart", "is also claimed by service shop, which does not have it");
 }

@@ -27,7 +27,7 @@ pub(crate) fn install(daemon: &Client, steps: &InstallSteps<'_>) -> anyhow::Resu
         let _ = Command::new("systemctl").args([scope, "try-restart", "vxmesh.service"]).stdin(Stdio::null()).output();
         ensure!(
             is_hidden(daemon) == Some(true),
-            "the daemon does not run with {}: restart it, and repeat this command",
+            "the daemon has not loaded the settings in {}: restart it, then run this command again",
             file.display()
         );
         Ok(())
@@ -50,7 +50,7 @@ fn set_key(file: &Path, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
 
     // The daemon would not start with `advertise` beside the key.
     let hidden = DaemonSettings { behind_nat: Some(true), ..settings };
-    hidden.resolve().with_context(|| format!("{} cannot have {BEHIND_NAT_KEY}", file.display()))?;
+    hidden.resolve().with_context(|| format!("cannot set {BEHIND_NAT_KEY} in {}", file.display()))?;
 
     steps.take(&format!("{BEHIND_NAT_KEY} = true in {}", file.display()), is_set, || {
         let old = old.unwrap_or_default();
@@ -81,7 +81,7 @@ mod tests {
             assert_eq!(fs::read_to_string(&file).unwrap(), "#behind-nat = false\nname = 'a'\nbehind-nat = true\n");
         }
         fs::write(&file, "advertise = 'eth0'").unwrap();
-        assert!(format!("{:#}", set(false).unwrap_err()).contains("leave out --advertise"));
+        assert!(format!("{:#}", set(false).unwrap_err()).contains("remove --advertise"));
         assert_eq!(fs::read_to_string(&file).unwrap(), "advertise = 'eth0'");
     }
 }

@@ -31,7 +31,9 @@ impl Resolver {
         match option {
             None | Some("loopback") => Ok(Resolver::Loopback),
             Some("gateway") => Ok(Resolver::Gateway),
-            Some(other) => Err(format!("{other:?} is no value of {RESOLVER_OPTION}: write gateway or loopback")),
+            Some(other) => {
+                Err(format!("{other:?} is not a valid value for {RESOLVER_OPTION}: use gateway or loopback"))
+            }
         }
     }
 

@@ -36,7 +36,9 @@ pub fn start(control: &Arc<Control>) -> Result<(), Error> {
 
     // As after `vxmesh uninstall docker`.
     if let Err(e) = context_process::dismiss(control.data_dir()) {
-        tracing::warn!("cannot end `vxmesh hold --listener`, which served Docker's context for an earlier daemon: {e}");
+        tracing::warn!(
+            "cannot stop `vxmesh hold --listener`, which served the Docker context for a previous daemon: {e}"
+        );
     }
     Ok(())
 }

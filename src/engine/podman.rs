@@ -35,20 +35,21 @@ pub fn install(daemon: &Client, network: Option<&str>, steps: &InstallSteps<'_>)
     if let Some(user) = UserDirs::find() {
         ensure!(
             backend != "cni" && has_plugins(&version),
-            "without root, vxmesh needs Podman 4.5 or newer with netavark, and this is {version} with {backend}: \
-             update Podman, or run `vxmesh daemon` and attach containers by `vxmesh attach NETWORK --pid PID`"
+            "rootless vxmesh needs Podman 4.5 or newer with netavark, but found {version} with {backend}: update \
+             Podman, or run `vxmesh daemon` and attach containers with `vxmesh attach NETWORK --pid PID`"
         );
         return install_for_user(&user, daemon, &version, network, steps);
     }
 
     match (backend.as_str(), network) {
         ("cni", None) => bail!(
-            "Podman {version} takes networks from CNI, one by one: name a network, as in `vxmesh install podman web`"
+            "Podman {version} uses CNI, so each network must be installed separately: specify a network, as in `vxmesh \
+             install podman web`"
         ),
         ("cni", Some(network)) => cni::install::provide(daemon, network, &[], steps)?,
         _ if !has_plugins(&version) => bail!(
-            "Podman {version} has no plug-ins for networks with netavark: \
-             set network_backend = \"cni\" in containers.conf, or update Podman"
+            "Podman {version} does not support netavark plug-ins: set network_backend = \"cni\" in containers.conf, or \
+             update Podman"
         ),
         _ => install_netavark(daemon, network, steps)?,
     }
@@ -99,8 +100,12 @@ fn install_for_user(
         Some(network) if runs => return provide_network(&daemon, network, steps),
         // A dry run has started no daemon to ask, so only print the step.
         Some(network) if steps.dry_run => steps.take(&format!("network {network} in Podman"), false, || Ok(()))?,
-        Some(network) => bail!("network {network} needs your daemon: start `vxmesh daemon`, and repeat this command"),
-        None if !runs && !steps.dry_run => steps.note("systemd runs no services for you here: start `vxmesh daemon`"),
+        Some(network) => {
+            bail!("network {network} needs a running daemon: start `vxmesh daemon`, then run this command again")
+        }
+        None if !runs && !steps.dry_run => {
+            steps.note("systemd user services are not available here: start `vxmesh daemon` yourself")
+        }
         None => {}
     }
     Ok(())
@@ -110,8 +115,8 @@ fn uninstall_for_user(user: &UserDirs, steps: &InstallSteps<'_>) -> anyhow::Resu
     let endpoints = user_unit::status(&Client::new(user.socket())?).map_or(0, |status| status.endpoints);
     ensure!(
         endpoints == 0 || !user_unit::is_installed(user)?,
-        "the daemon would stop, and containers would lose their network: stop those in `vxmesh endpoint ls --here` \
-         first"
+        "this would stop the daemon and disconnect its containers: first stop the containers listed by `vxmesh \
+         endpoint ls --here`"
     );
     user_unit::uninstall(user, steps)?;
     let (directory, drop_in) = user_files(user);
@@ -122,7 +127,8 @@ fn uninstall_for_user(user: &UserDirs, steps: &InstallSteps<'_>) -> anyhow::Resu
     remove_if_marked(&drop_in, USER_DROP_IN_MARKER, steps)?;
 
     if user.data_dir().exists() {
-        steps.note(&format!("this host stays in its cluster, and its state in {}", user.data_dir().display()));
+        steps
+            .note(&format!("this host remains in its cluster, and its state is kept in {}", user.data_dir().display()));
     }
     Ok(())
 }
@@ -152,7 +158,7 @@ fn toml_string(text: &str) -> String {
 fn provide_network(daemon: &Client, network: &str, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let driver = podman(&["network", "inspect", "--format", "{{.Driver}}", network]).ok();
     if let Some(other) = driver.as_deref().map(str::trim).filter(|name| *name != netavark::NETAVARK_DRIVER) {
-        bail!("Podman has a network {network} with the driver {other}: choose another name");
+        bail!("Podman already has a network {network} that uses the {other} driver: choose another name");
     }
 
     let networks: Vec<api::Network> = daemon.get(&path(&["networks"]))?;

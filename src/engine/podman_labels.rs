@@ -83,7 +83,8 @@ impl PodmanContainer {
             let own = self.labels.entry(key.clone()).or_insert_with(|| value.clone());
             ensure!(
                 own == value || !is_setting,
-                "the containers of a pod share one interface, and differ in the label {key}: give it to the pod alone"
+                "the pod's containers share one interface but have different values for the label {key}: set the label \
+                 only on the pod"
             );
         }
         Ok(())
@@ -178,8 +179,8 @@ fn find_pod_members(
     match podman.pod_members(id, container) {
         Ok(members) => Ok(Some(members)),
         Err(e) if e.is::<RecvTimeoutError>() => bail!(
-            "a container of the pod has a label of vxmesh, which cannot be read while that container starts: start \
-             the pod with `podman pod start`, or give the label to `podman pod create`"
+            "cannot read a container's vxmesh label while its pod is starting: start the pod with `podman pod start`, \
+             or pass the label to `podman pod create`"
         ),
         Err(_) => Ok(None),
     }
@@ -196,7 +197,10 @@ fn add_labels_that_fit(
     if let Some(key) = left_out.first() {
         let rules = daemon.get::<api::Policy>(&path(&["policy"])).unwrap_or_default().rules;
         let has_label_rules = rules.iter().any(|rule| rule.subject.contains('='));
-        ensure!(!has_label_rules, "the container has too many labels, so rules would not see {key:?}: give it fewer");
+        ensure!(
+            !has_label_rules,
+            "the container has too many labels, so rules would not see {key:?}: remove some labels"
+        );
     }
     request.labels.extend(labels);
     Ok(())
@@ -213,20 +217,26 @@ fn check_image_labels(
     if container.labels.contains_key(SERVICE_LABEL)
         && podman.image_labels(container)?.get(SERVICE_LABEL) == container.labels.get(SERVICE_LABEL)
     {
-        bail!("the container has the label {SERVICE_LABEL} from its image, which cannot join a service: take it out");
+        bail!(
+            "the container inherits the label {SERVICE_LABEL} from its image, but image labels cannot add a container \
+             to a service: remove it from the image"
+        );
     }
 
     // The keys of the labels by which the image allows connections.
     let of_image = podman.allowed_by_image(container)?;
     if let Some(key) = of_image.iter().find(|key| labels::opens_host(&container.labels[*key])) {
-        bail!("the container has the label {key} from its image, which cannot open a port of the host: take it out");
+        bail!(
+            "the container inherits the label {key} from its image, but image labels cannot allow access to host \
+             ports: remove it from the image"
+        );
     }
     if let Some(key) = of_image.first()
         && !network_rules(daemon, network)?.is_empty()
     {
         bail!(
-            "the container has the label {key} from its image, which cannot widen the rules of network {network}: \
-             give the container a label of its own, or take this one out of the image"
+            "the container inherits the label {key} from its image, but image labels cannot loosen the rules of \
+             network {network}: set the label on the container, or remove it from the image"
         );
     }
     Ok(())
@@ -327,8 +337,8 @@ impl CallingPodman {
         command.args(&self.options).args(arguments);
 
         let output = podman_command::output(&mut command, &line, PODMAN_TIMEOUT)?;
-        ensure!(output.status.success(), "{line} has failed");
-        serde_json::from_slice(&output.stdout).with_context(|| format!("the answer of {line} cannot be read"))
+        ensure!(output.status.success(), "{line} failed");
+        serde_json::from_slice(&output.stdout).with_context(|| format!("cannot parse the output of {line}"))
     }
 }
 

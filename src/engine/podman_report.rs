@@ -144,7 +144,7 @@ pub(crate) fn inspect(ids: Vec<String>) -> io::Result<Vec<PodmanInspect>> {
     }
     // A compromised daemon could otherwise pass an option such as `--runtime`, which Podman would run as root.
     if ids.len() > MAX_INSPECTED_AT_ONCE || !ids.iter().all(|id| is_container_id(id)) {
-        return Err(helper::protocol::refusal("asks Podman only for a few containers, by their ids"));
+        return Err(helper::protocol::refusal("only looks up a limited number of Podman containers, and only by id"));
     }
 
     let mut containers: Vec<PodmanInspect> = ask("container inspect", &ids)?;
@@ -187,7 +187,7 @@ fn ask<T: DeserializeOwned>(verb: &str, ids: &[String]) -> io::Result<T> {
     let PodmanOutput { status, stdout, error } = output.map_err(|e| io::Error::other(format!("{e:#}")))?;
     // Podman fails if it misses one container, and prints the others all the same.
     serde_json::from_slice(&stdout).map_err(|e| match error.is_empty() {
-        true => io::Error::other(format!("{line} has no usable answer ({status}): {e}")),
+        true => io::Error::other(format!("cannot parse the output of {line} ({status}): {e}")),
         false => io::Error::other(format!("{line} says: {error}")),
     })
 }

@@ -18,7 +18,7 @@ use crate::daemon::monitor::supervisor::Job;
 use crate::host::Error;
 use crate::host::error::{blocking, failed};
 
-const PODMAN_JOB: Job = Job::new("podman-labels", "labels of Podman's containers that do nothing go unnoticed")
+const PODMAN_JOB: Job = Job::new("podman-labels", "ineffective labels on Podman containers are not reported")
     .every(Duration::from_secs(2))
     .may_hang("each command of Podman has a timeout");
 /// A Podman that keeps failing is left alone for this much longer each time.

@@ -171,7 +171,9 @@ impl EngineSettings {
 fn rule(action: Action, direction: Direction, targets: &str) -> Result<RuleSpec, String> {
     // An unset variable in a script or a Compose file gives an empty list, which would close nothing.
     if targets.chars().all(|c| c == ',' || c.is_whitespace()) {
-        return Err("the list is empty: name a target, such as pypi.org; to close everything, deny \"any\"".to_owned());
+        return Err(
+            "the list is empty: specify a target, such as pypi.org; to block everything, deny \"any\"".to_owned()
+        );
     }
     Rule::parse_list(action, direction, targets)?;
     Ok(RuleSpec::new(action, direction, targets))
@@ -188,7 +190,7 @@ pub(super) fn pairs<'a>(
 pub(super) fn take_network_rules(options: &mut BTreeMap<String, String>) -> Result<Vec<RuleSpec>, String> {
     let EngineSettings { rules, rate } = EngineSettings::read(SettingSource::Option, pairs(&*options))?;
     if !rate.is_unlimited() {
-        return Err("a network has no rate: give each container the label vxmesh.rate".to_owned());
+        return Err("a network cannot have a rate limit: set the label vxmesh.rate on each container".to_owned());
     }
     options.retain(|key, _| SettingSource::Option.setting(key).is_none());
     Ok(rules)
@@ -213,7 +215,8 @@ pub(super) fn is_balancing_label(key: &str) -> bool {
 pub(super) fn check_network_labels<'a>(labels: impl IntoIterator<Item = &'a String>) -> Result<(), String> {
     match first_setting(labels) {
         Some(key) => Err(format!(
-            "the label {key:?} does nothing on a network: give it to containers, or rules as in --opt allow=pypi.org"
+            "the label {key:?} has no effect on a network: set it on containers, or pass rules as options, such as \
+             --opt allow=pypi.org"
         )),
         None => Ok(()),
     }
@@ -223,8 +226,8 @@ pub(super) fn check_network_labels<'a>(labels: impl IntoIterator<Item = &'a Stri
 pub(super) fn check_service_labels<'a>(labels: impl IntoIterator<Item = &'a String>) -> Result<(), String> {
     match first_setting(labels) {
         Some(key) => Err(format!(
-            "has the label {key:?}, which its containers do not get: give it with --container-label, or in a stack \
-             under labels, not under deploy"
+            "has the label {key:?}, which its containers do not inherit: set it with --container-label, or under \
+             labels instead of deploy.labels in a stack file"
         )),
         None => Ok(()),
     }
@@ -261,10 +264,10 @@ mod tests {
             [("vxmesh.deny_ingress", "deny-ingress"), ("vxmesh.bandwidth", "rate"), ("vxmesh.rate.in", "rate-in")];
         for (key, meant) in allow.split(' ').map(|key| (key, "allow")).chain(others) {
             let why = refusal(SettingSource::Label, key, "a.org");
-            assert!(why.contains(&format!("{key:?}: write \"vxmesh.{meant}\"")), "{why}");
+            assert!(why.contains(&format!("{key:?}: use \"vxmesh.{meant}\"")), "{why}");
         }
-        assert!(refusal(SettingSource::Option, "vxmesh.allow", "a.org").contains("write \"allow\""));
-        assert!(refusal(SettingSource::Annotation, "vxmesh.deny", "any").contains("write \"vxmesh/deny\""));
+        assert!(refusal(SettingSource::Option, "vxmesh.allow", "a.org").contains("use \"allow\""));
+        assert!(refusal(SettingSource::Annotation, "vxmesh.deny", "any").contains("use \"vxmesh/deny\""));
         for (key, value) in [("allow", " "), ("allow", "db:99999"), ("deny", "@nothing"), ("rate", "fast")] {
             assert!(refusal(SettingSource::Option, key, value).starts_with(&format!("option {key}: ")), "{value}");
         }

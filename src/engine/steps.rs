@@ -49,9 +49,9 @@ pub(super) fn link(link: &Path, steps: &InstallSteps<'_>) -> anyhow::Result<()> 
     let is_there = fs::read_link(link).is_ok_and(|to| to == program);
     steps.take(&link.display().to_string(), is_there, || {
         fs::create_dir_all(link.parent().unwrap_or(link))
-            .with_context(|| format!("cannot make the directory of {}", link.display()))?;
+            .with_context(|| format!("cannot create the directory for {}", link.display()))?;
         clear(link)?;
-        symlink(&program, link).with_context(|| format!("cannot make {}", link.display()))
+        symlink(&program, link).with_context(|| format!("cannot create {}", link.display()))
     })
 }
 
@@ -102,7 +102,7 @@ pub(super) fn remove_if_marked(file: &Path, mark: &str, steps: &InstallSteps<'_>
 /// Refuses to replace somebody else's file.
 fn check_own(file: &Path, is_own: bool) -> anyhow::Result<()> {
     let is_free = is_own || file.symlink_metadata().is_err();
-    ensure!(is_free, "vxmesh has not made {}: move the file away", file.display());
+    ensure!(is_free, "{} was not created by vxmesh: move the file out of the way", file.display());
     Ok(())
 }
 
@@ -164,7 +164,7 @@ mod tests {
         fs::write(&file, b"# by vxmesh, f\xfcr Docker").unwrap();
         let steps = InstallSteps { dry_run: false, say: &|_| {} };
         let refused = remove_if_marked(&file, "vxmesh", &steps).unwrap_err().to_string();
-        assert!(refused.contains("vxmesh.toml: line 1 is not UTF-8"), "{refused}");
+        assert!(refused.contains("vxmesh.toml: line 1 is not valid UTF-8"), "{refused}");
         assert!(read_if_present(dir.path()).is_err());
     }
 }

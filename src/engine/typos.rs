@@ -27,7 +27,7 @@ pub(super) fn check<'a>(what: &str, keys: impl IntoIterator<Item = &'a String>, 
 }
 
 pub(super) fn sentence(what: &str, key: &str, meant: &str) -> String {
-    format!("vxmesh has no {what} {key:?}: write {meant:?}, or remove it")
+    format!("vxmesh has no {what} {key:?}: use {meant:?}, or remove it")
 }
 
 /// A key without its case and punctuation.

@@ -88,7 +88,7 @@ fn start(user: &UserDirs) -> anyhow::Result<()> {
         // The unit would try again for ever.
         let _ = systemctl(&["stop", USER_UNIT_NAME]);
         anyhow::anyhow!(
-            "the daemon does not start: `vxmesh daemon` says why; its settings go into {}",
+            "the daemon failed to start: run `vxmesh daemon` to see why; its settings are in {}",
             user.config_file().display()
         )
     })

@@ -28,10 +28,12 @@ pub fn uninstall(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
 /// The symlink's path in Wireshark's global extcap directory.
 fn place() -> anyhow::Result<PathBuf> {
     let output = Command::new("tshark").args(["-G", "folders"]).output();
-    let output = output.context("cannot run tshark, which knows Wireshark's directories: install it first")?;
+    let output =
+        output.context("cannot run tshark, which is needed to find Wireshark's directories: install it first")?;
 
     let directory = directory(&String::from_utf8_lossy(&output.stdout));
-    let directory = directory.context("`tshark -G folders` names no extcap path: this Wireshark cannot capture")?;
+    let directory =
+        directory.context("`tshark -G folders` reports no extcap path: this Wireshark build cannot capture packets")?;
     Ok(directory.join(EXTCAP_LINK_NAME))
 }
 

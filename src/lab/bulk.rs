@@ -105,7 +105,7 @@ impl VerifiedTransfer {
         let sent = sent?;
         if sent != transfer.bytes {
             let got = transfer.bytes;
-            return Err(io::Error::other(format!("{sent} bytes were sent, {got} arrived")));
+            return Err(io::Error::other(format!("{sent} bytes were sent, but {got} arrived")));
         }
         Ok(transfer)
     }

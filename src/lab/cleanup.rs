@@ -105,7 +105,7 @@ impl LabGuard {
         }
         until(timeout, || self.ended(pid).transpose()).unwrap_or_else(|| {
             let seconds = timeout.as_secs();
-            let text = format!("process {pid} still runs {seconds} s after {signal}");
+            let text = format!("process {pid} is still running {seconds} s after {signal}");
             Err(io::Error::new(io::ErrorKind::TimedOut, text))
         })
     }

@@ -69,7 +69,7 @@ impl LabHost {
         let start = Instant::now();
         let mut daemon = self.daemon_command()?;
         let spawned = self.guard.spawn(&mut daemon, self.site.namespace.as_fd());
-        let pid = spawned.with_context(|| format!("cannot start the daemon of {}", self.name))?;
+        let pid = spawned.with_context(|| format!("cannot start the daemon on {}", self.name))?;
         self.pid = Some(pid);
 
         // Poll until the daemon answers, or has exited.
@@ -80,8 +80,8 @@ impl LabHost {
         });
         match outcome {
             Some(Ok(())) => Ok(start.elapsed()),
-            Some(Err(end)) => bail!("the daemon of {} exited during startup: {end}", self.name),
-            None => bail!("the daemon of {} does not answer", self.name),
+            Some(Err(end)) => bail!("the daemon on {} exited during startup: {end}", self.name),
+            None => bail!("the daemon on {} does not answer", self.name),
         }
     }
 
@@ -112,7 +112,7 @@ impl LabHost {
     pub fn terminate(&mut self) -> anyhow::Result<()> {
         match self.end(Signal::SIGTERM)? {
             status if status.success() => Ok(()),
-            status => bail!("the daemon of {} exited with {status}", self.name),
+            status => bail!("the daemon on {} exited with {status}", self.name),
         }
     }
 

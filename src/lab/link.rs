@@ -58,7 +58,7 @@ fn await_carrier(end: VethEnd<'_>) -> io::Result<()> {
         looked => Some(looked.map(drop)),
     });
     up.unwrap_or_else(|| {
-        let text = format!("the veth interface {} does not get a carrier", end.name);
+        let text = format!("the veth interface {} has no carrier", end.name);
         Err(io::Error::new(io::ErrorKind::TimedOut, text))
     })
 }
@@ -95,7 +95,7 @@ pub(super) fn set_up(namespace: &Namespace, ifname: &str) -> io::Result<()> {
 pub fn enslave(namespace: &Namespace, port: &str, bridge: &str) -> io::Result<()> {
     with(namespace, bridge, |netlink, link| {
         let change = LinkUnspec::new_with_name(port).controller(link.index).build();
-        Ok(netlink.change(change, format!("cannot make {port} a port of {bridge}"))?)
+        Ok(netlink.change(change, format!("cannot add {port} to the bridge {bridge}"))?)
     })
 }
 

@@ -68,7 +68,7 @@ fn connect(
         HelperConnection::Requests => {
             let place = places.clone().try_acquire_owned().map_err(|_| {
                 io::Error::other(format!(
-                    "{MAX_HELPER_CONNECTIONS} requests wait in the root helper: look for a hanging mount"
+                    "{MAX_HELPER_CONNECTIONS} requests are waiting in the root helper: check for a hung mount"
                 ))
             })?;
             let helper = helper.clone();
@@ -98,7 +98,9 @@ fn serve<T: DeserializeOwned>(
 
 /// The parser's error quotes the daemon's bytes, so it is not logged.
 fn end_both(daemon: Pid) -> ! {
-    tracing::error!("the daemon has sent its root helper a malformed request, and is killed: it may be compromised");
+    tracing::error!(
+        "killing the daemon because it sent a malformed request to its root helper: the daemon may be compromised"
+    );
     // After the daemon's end, another process is the parent.
     if getppid() == daemon {
         let _ = kill(daemon, Signal::SIGKILL);

@@ -62,7 +62,7 @@ impl RootHelper {
     }
 
     pub(super) fn docker(&self) -> io::Result<&DockerHelper> {
-        self.docker.as_ref().ok_or_else(|| refusal("serves Docker only with --docker"))
+        self.docker.as_ref().ok_or_else(|| refusal("only serves Docker if --docker is set"))
     }
 
     /// As [`HelperRequest::check`], but an adopted file may have any name.
@@ -136,7 +136,8 @@ impl RootHelper {
     }
 
     fn open_flow_log(&self, rotate: bool) -> io::Result<HelperReply> {
-        let path = self.setup.flow_log.as_ref().ok_or_else(|| refusal("writes a flow log only with --flow-log"))?;
+        let path =
+            self.setup.flow_log.as_ref().ok_or_else(|| refusal("only writes a flow log if --flow-log is set"))?;
         HelperReply::of_fd(flow_log_file::open(path, rotate)?)
     }
 
@@ -154,7 +155,7 @@ impl RootHelper {
     fn start_edge(&self, socket: &Path, handover: Option<OwnedFd>) -> io::Result<HelperReply> {
         let _starting = self.starting_edge.lock().unwrap_or_else(PoisonError::into_inner);
         if edge_process::find(socket)?.len() >= MAX_EDGE_PROCESSES {
-            return Err(refusal("runs only a few edge processes at once"));
+            return Err(refusal("limits how many edge processes can run at the same time"));
         }
         HelperReply::of(edge_process::spawn(socket, self.log, handover)?.as_raw())
     }
@@ -228,7 +229,9 @@ fn connect_to_edge(edge_socket: &Path) -> io::Result<HelperReply> {
 fn write_resolv_conf(path: &Path, text: &str) -> io::Result<HelperReply> {
     // Root would obey a file of this name in /etc/modprobe.d or /etc/tmpfiles.d.
     if !is_in_etc_netns(path) && !is_resolv_conf(path)? {
-        return Err(refusal("changes a file outside /etc/netns only if it is empty or has a resolver's settings"));
+        return Err(refusal(
+            "only changes a file outside /etc/netns if the file is empty or contains resolver settings",
+        ));
     }
     HelperReply::of(nofollow::write(path, text)?)
 }
@@ -244,7 +247,7 @@ fn is_resolv_conf(path: &Path) -> io::Result<bool> {
 
 fn make_etc_netns(dir: &Path) -> io::Result<HelperReply> {
     if !dir.exists() && !is_named_namespace(dir) {
-        return Err(refusal("makes /etc/netns/NAME only for a namespace in /run/netns"));
+        return Err(refusal("only creates /etc/netns/NAME for a namespace in /run/netns"));
     }
     HelperReply::of(etc_netns::make(dir)?)
 }
@@ -258,6 +261,6 @@ fn is_named_namespace(dir: &Path) -> bool {
 fn pass_on_if_bound_as(socket: Socket, name: &str) -> io::Result<HelperReply> {
     match socket_file::is_peer_bound_as(&socket, name)? {
         true => HelperReply::of_fd(socket),
-        false => Err(refusal(&format!("connects to no other socket in place of {name}"))),
+        false => Err(refusal(&format!("does not connect to {name}, because the socket has been replaced"))),
     }
 }

@@ -99,7 +99,7 @@ impl Advisor {
         } else if let Some(remedy) = denying_rule(report) {
             remedy
         } else if self.unresolved_names.contains(name) {
-            Remedy::Reason("the host had no usable address for it when the command started".to_owned())
+            Remedy::Reason("this name had no usable address on the host when the command started".to_owned())
         } else {
             self.allow(Call { host: name, address: None, ports: tcp_port(LIKELY_PORT), is_own_host: false })
         };
@@ -178,7 +178,10 @@ impl Advisor {
         let remedy = if self.has_address(call.host, address, queries) {
             self.allow(call)
         } else {
-            Remedy::Reason(format!("the command has sent this name to {address}, without resolving it to that"))
+            Remedy::Reason(format!(
+                "the command used this server name when connecting to {address}, but had not resolved the name to that \
+                 address"
+            ))
         };
         connection_refusal(shown_host, protocol, port, remedy)
     }
@@ -199,7 +202,7 @@ impl Advisor {
         let call = proxied_call(report);
         let remedy = match &report.verdict {
             ProxyVerdict::Allowed => return None,
-            ProxyVerdict::Denied(target) => Remedy::Reason(format!("the rule \"deny {target}\" closes it")),
+            ProxyVerdict::Denied(target) => Remedy::Reason(format!("the rule \"deny {target}\" blocks it")),
             ProxyVerdict::NotAllowed { .. } if call.is_own_host || !self.is_on_network || self.has_allowlist() => {
                 self.allow_targets(call, targets_for(call))
             }
@@ -228,7 +231,9 @@ impl Advisor {
     pub(super) fn learned(&self, suggested: &str) -> Result<Vec<String>, String> {
         let target: Target = suggested.parse()?;
         if self.proxy_in(&target).is_some() {
-            return Err(format!("{suggested} is left out: it is the proxy, and would open every site"));
+            return Err(format!(
+                "{suggested} is left out: it is the proxy, and allowing it would give access to every site"
+            ));
         }
         Ok(self.by_hosts_file(target).iter().map(Target::to_string).collect())
     }
@@ -248,15 +253,15 @@ impl Advisor {
         }
 
         if call.address.is_some_and(|address| self.is_always_closed(address)) {
-            return Remedy::Reason("no rule opens a link-local, multicast or reserved address".to_owned());
+            return Remedy::Reason("link-local, multicast and reserved addresses cannot be allowed".to_owned());
         }
         if call.ports == QUIC_PORTS && targets.iter().any(|target| target.peer.is_domain()) {
             return Remedy::Reason(
-                "the server name in QUIC cannot be checked, and clients fall back to TCP".to_owned(),
+                "the server name cannot be checked in QUIC connections; clients fall back to TCP".to_owned(),
             );
         }
         if targets.is_empty() {
-            return Remedy::Reason("no rule can have this name".to_owned());
+            return Remedy::Reason("this name cannot be used in a rule".to_owned());
         }
 
         let mut list: Vec<String> = targets.iter().map(Target::to_string).collect();
@@ -396,14 +401,15 @@ fn ports_of(protocol: &str, port: Option<u16>) -> Option<Ports> {
 fn denying_rule(FlowReport { refusal, .. }: &FlowReport) -> Option<Remedy> {
     // The text begins with the rule's subject, whose name is random.
     let rule = refusal.rule.as_ref().filter(|_| refusal.rule_id.is_some())?.rsplit(": ").next()?;
-    Some(Remedy::Reason(format!("the rule \"{rule}\" closes it")))
+    Some(Remedy::Reason(format!("the rule \"{rule}\" blocks it")))
 }
 
 fn missing_server_name(call: Call) -> Remedy {
     let reason = if call.ports == tcp_port(80) {
-        "a request names no site in Host, or could hide a second request, as the body of a GET can"
+        "an HTTP request has no host name in its Host header, or could hide a second request (for example, a GET with \
+         a body)"
     } else {
-        "the connection shows no TLS server name"
+        "the connection has no TLS server name"
     };
     Remedy::Reason(reason.to_owned())
 }
@@ -411,6 +417,7 @@ fn missing_server_name(call: Call) -> Remedy {
 fn avoid_proxy(proxy: &OuterProxy) -> Remedy {
     let variable = proxy.variables[0];
     Remedy::Reason(format!(
-        "this is the proxy, which would open every site: let the program take its proxy from ${variable}"
+        "this is the proxy, and allowing it would give access to every site: make the program use the proxy in \
+         ${variable}"
     ))
 }

@@ -25,10 +25,13 @@ impl AllowFile {
     pub(super) fn read(path: &Path) -> anyhow::Result<AllowFile> {
         let name = path.display();
         let mut bytes = Vec::new();
-        File::open(path)
-            .and_then(|file| file.take(MAX_ALLOW_FILE_LEN + 1).read_to_end(&mut bytes))
-            .map_err(|e| anyhow!("cannot read {name} ({e}): give --allow-file a list, or add --learn to write one"))?;
-        ensure!(bytes.len() as u64 <= MAX_ALLOW_FILE_LEN, "{name} has over 1 MiB: give --allow-file a list of targets");
+        File::open(path).and_then(|file| file.take(MAX_ALLOW_FILE_LEN + 1).read_to_end(&mut bytes)).map_err(|e| {
+            anyhow!("cannot read {name} ({e}): pass an existing list to --allow-file, or add --learn to create one")
+        })?;
+        ensure!(
+            bytes.len() as u64 <= MAX_ALLOW_FILE_LEN,
+            "{name} is larger than 1 MiB: --allow-file expects a list of targets"
+        );
 
         let text = text::decode(&bytes).map_err(|why| anyhow!("{name}: {why}"))?.into_owned();
         let lists = lists_in_file(&text).map_err(|why| anyhow!("{name}, {why}"))?;
@@ -73,7 +76,8 @@ impl LearnedFile {
         let file = self.path.display();
         for port in &list.new_host_ports {
             summary::print(&[format!(
-                "added {port} to {file}: it opens a port of this host, so review it before learning again"
+                "added {port} to {file}: this entry allows access to a port on this host, so review it before you run \
+                 --learn again"
             )]);
         }
         Ok(())
@@ -81,14 +85,14 @@ impl LearnedFile {
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> anyhow::Error {
-    anyhow!("cannot write to {} ({error}): give --allow-file another file", path.display())
+    anyhow!("cannot write to {} ({error}): pass a different file to --allow-file", path.display())
 }
 
 /// A warning if the value of `--allow` or `--deny` looks like a file's name. It stays a target, since the command could
 /// write a file with the name of any.
 pub(super) fn mistaken_file_warning(list: &str) -> Option<String> {
     if list.ends_with(".txt") || (list.contains('.') && Path::new(list).is_file()) {
-        return Some(format!("{list} counts as a domain, not as a file: only --allow-file reads one"));
+        return Some(format!("{list} is treated as a domain, not as a file: use --allow-file to read a file"));
     }
     None
 }

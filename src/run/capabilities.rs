@@ -32,7 +32,7 @@ const COMMAND_CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
 pub(super) fn obtain(by_hosts_daemon: bool) -> anyhow::Result<()> {
     let is_privileged = privilege::has_capabilities()?;
     if by_hosts_daemon {
-        ensure!(is_privileged, "--network needs root: use sudo, or leave it out and give --allow");
+        ensure!(is_privileged, "--network needs root: use sudo, or replace --network with --allow");
     } else {
         privilege::check_tun()?;
         match is_privileged && geteuid().is_root() {
@@ -68,7 +68,7 @@ fn enter_with_all_ids() -> anyhow::Result<()> {
         bail!("cannot create a user namespace ({e}): raise the sysctl user.max_user_namespaces, or use --network");
     }
     // This closes the helper's standard input.
-    ensure!(helper.wait()?.success(), "cannot map the users into a user namespace: run this as another user than root");
+    ensure!(helper.wait()?.success(), "cannot map users into a user namespace: run this as a user other than root");
     Ok(())
 }
 

@@ -99,7 +99,7 @@ impl InitChild {
         // accept(2) alone would wait for ever for an init that ends before it connects.
         while poll(&mut [PollFd::new(listener.as_fd(), PollFlags::POLLIN)], 100_u8).unwrap_or(0) == 0 {
             if let Some(status) = process.try_wait()? {
-                bail!("the first process of a PID namespace has ended with {status}");
+                bail!("the first process of the PID namespace exited with {status}");
             }
         }
         fs::remove_file(socket)?;
@@ -157,7 +157,7 @@ impl InitChild {
                 return Ok(self.read_status()?);
             }
 
-            let signal = signals.read_signal()?.context("a signal is lost")?;
+            let signal = signals.read_signal()?.context("a signal was lost")?;
             self.was_told_to_exit |= TERMINATING_SIGNALS.contains(&signal.ssi_signo.cast_signed());
             // The program is in this process group, and has got the terminal's signals already.
             if !is_from_terminal(&signal) {

@@ -114,9 +114,9 @@ impl Drain<'_> {
             named += &format!(" and {} more", peers.len() - MAX_NAMED_PEERS);
         }
         let remedy = if self.is_interrupted {
-            "a signal cut the wait short, so send the data again"
+            "a signal interrupted the transfer, so send the data again"
         } else {
-            "the transfer stalled, so check the server and the network, and send the data again"
+            "the transfer stalled; check the server and the network, then send the data again"
         };
         Some(format!("about {} bytes were not delivered to {named}: {remedy}", total_bytes(backlogs)))
     }

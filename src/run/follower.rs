@@ -80,7 +80,7 @@ impl RefusalFollower {
         drop(self.stop);
         match self.thread.join() {
             Ok(summary) => summary,
-            Err(_) => Summary { failure: Some(anyhow!("the list of refusals is lost")), ..Summary::default() },
+            Err(_) => Summary { failure: Some(anyhow!("the list of refusals was lost")), ..Summary::default() },
         }
     }
 }

@@ -46,7 +46,9 @@ pub(super) fn hide(kept_sockets: &[PathBuf]) -> anyhow::Result<()> {
     hidden.keep_runtime_directories();
     hidden.keep_temporary_directories();
     for socket in kept_sockets {
-        hidden.keep(socket).with_context(|| format!("cannot keep the socket {}", socket.display()))?;
+        hidden
+            .keep(socket)
+            .with_context(|| format!("cannot keep the socket {} available to the command", socket.display()))?;
     }
 
     // Version managers such as fnm put a link in the runtime directory on `$PATH`. Errors are ignored: what this
@@ -62,7 +64,9 @@ pub(super) fn hide(kept_sockets: &[PathBuf]) -> anyhow::Result<()> {
     if let Some(directory) = &working_directory {
         // On a disk below /run/media, the project may be more than the working directory, so all of that is kept.
         let project = if directory.starts_with(REMOVABLE_MEDIA) { REMOVABLE_MEDIA.as_ref() } else { &**directory };
-        hidden.keep(project).with_context(|| format!("cannot keep the directory {}", project.display()))?;
+        hidden
+            .keep(project)
+            .with_context(|| format!("cannot keep the directory {} available to the command", project.display()))?;
     }
 
     hidden.mount()?;
@@ -185,7 +189,9 @@ impl HiddenDirectories {
             let mut parents = path.ancestors().skip(1);
             let is_below_mount = parents.any(|parent| matches!(self.restored.get(parent), Some(Restored::Mount(_))));
             if !is_below_mount {
-                restored.create(path).with_context(|| format!("cannot give the command {}", path.display()))?;
+                restored
+                    .create(path)
+                    .with_context(|| format!("cannot make {} available to the command", path.display()))?;
             }
         }
         Ok(())

@@ -23,7 +23,7 @@ pub(super) fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse(), last.parse()) {
         (Ok(first @ 1..), Ok(last)) if first <= last => Ok(first..=last),
-        _ => Err("write a port from 1 to 65535, or a range with the lower port first, such as 8000-8100".to_owned()),
+        _ => Err("use a port from 1 to 65535, or a range with the lower port first, such as 8000-8100".to_owned()),
     }
 }
 
@@ -40,12 +40,12 @@ impl ForwardedPorts {
     /// Call this outside of the user namespace, where root may still bind the host's ports below 1024.
     pub(super) fn bind(of_host: BTreeSet<u16>, published: BTreeSet<u16>) -> anyhow::Result<ForwardedPorts> {
         if let Some(port) = of_host.intersection(&published).next() {
-            bail!("port {port} would lead in a circle: give it to --publish or to --host-port, not to both");
+            bail!("port {port} would create a loop: pass it to either --publish or --host-port, not both");
         }
         let count = of_host.len() + published.len();
         ensure!(
             count <= MAX_FORWARDED_PORTS,
-            "{count} ports of localhost are too many: give {MAX_FORWARDED_PORTS} at most"
+            "cannot forward {count} localhost ports: the maximum is {MAX_FORWARDED_PORTS}"
         );
         make_room_for(count * LOCALHOST.len())?;
 
@@ -66,7 +66,7 @@ impl ForwardedPorts {
             relays.serve(on_host, CommandRole::Server, Arc::new(forward))?;
             self.of_host.iter().map(|port| listen(*port)).collect::<io::Result<Vec<_>>>()
         });
-        let inside = inside.context("cannot listen at the ports of --host-port")?;
+        let inside = inside.context("cannot listen on the --host-port ports")?;
         Ok(relays.serve(inside.into_iter().flatten().collect(), CommandRole::Client, Arc::new(forward))?)
     }
 }
@@ -78,8 +78,7 @@ fn make_room_for(listeners: usize) -> anyhow::Result<()> {
     }
     let Rlimit { current: Some(current), maximum } = getrlimit(Resource::Nofile) else { return Ok(()) };
     let raised = (current + listeners as u64).min(maximum.unwrap_or(u64::MAX));
-    setrlimit(Resource::Nofile, Rlimit { current: Some(raised), maximum })
-        .context("cannot raise the limit of open files")
+    setrlimit(Resource::Nofile, Rlimit { current: Some(raised), maximum }).context("cannot raise the open file limit")
 }
 
 fn listen(port: u16) -> io::Result<Vec<TcpListener>> {
@@ -93,9 +92,11 @@ fn listen(port: u16) -> io::Result<Vec<TcpListener>> {
 
 fn unpublished(port: u16, error: &io::Error) -> anyhow::Error {
     match error.kind() {
-        ErrorKind::AddrInUse => anyhow!("port {port} of --publish is taken: stop its server, or choose another port"),
-        ErrorKind::PermissionDenied => anyhow!("port {port} of --publish needs root: choose one from 1024 up"),
-        _ => anyhow!("cannot listen at port {port} for --publish: {error}"),
+        ErrorKind::AddrInUse => {
+            anyhow!("port {port} for --publish is in use: stop the server that uses it, or choose another port")
+        }
+        ErrorKind::PermissionDenied => anyhow!("port {port} for --publish needs root: choose port 1024 or higher"),
+        _ => anyhow!("cannot listen on port {port} for --publish: {error}"),
     }
 }
 

@@ -79,7 +79,7 @@ impl InitArgs {
     /// Acts as the init of a new PID namespace, for one program: the user's command (with `--confine`), or its private
     /// daemon. Starts the program when `run` says so over `socket`, and reports there when it stops or ends.
     fn run_as_pid_1(&self, socket: &Path) -> anyhow::Result<()> {
-        anyhow::ensure!(std::process::id() == 1, "this is a part of `vxmesh run`: use that");
+        anyhow::ensure!(std::process::id() == 1, "this command is internal: use `vxmesh run` instead");
         let (name, arguments) = self.program.split_first().context("the program is missing")?;
         let mut command = Command::new(name);
         command.args(arguments);

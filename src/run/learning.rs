@@ -89,7 +89,8 @@ impl Learner {
         let targets = std::mem::take(&mut self.proxied);
         let mut list = LearnedList { targets, omissions: suggestions.warnings, ..LearnedList::default() };
         if list.targets.len() >= MAX_PROXIED_TARGETS {
-            list.omissions.push(format!("the list has only the first {MAX_PROXIED_TARGETS} servers behind the proxy"));
+            list.omissions
+                .push(format!("the list includes only the first {MAX_PROXIED_TARGETS} servers behind the proxy"));
         }
         if queries.len() >= MAX_REMEMBERED_LOOKUPS {
             list.omissions.push(format!("only the first {MAX_REMEMBERED_LOOKUPS} names were checked against the list"));
@@ -98,7 +99,8 @@ impl Learner {
         // These servers were reached by a name without a dot, such as `db:5432`.
         for target in suggestions.short_names {
             if advisor.is_on_network {
-                list.omissions.push(format!("{target} is left out: on a network, this name would mean a container"));
+                list.omissions
+                    .push(format!("{target} is left out: on a vxmesh network, this name would refer to a container"));
             } else {
                 suggestions.targets.push(target);
             }
@@ -125,7 +127,7 @@ impl Learner {
         self.choose_new_lines(&mut list, advisor, &queries);
         list.host_ports.extend(self.listed_on_localhost.intersection(answering_ports));
         for port in self.given_ports.intersection(answering_ports).filter(|port| !list.host_ports.contains(port)) {
-            list.omissions.push(format!("localhost:{port} is left out: keep the option --host-port for it"));
+            list.omissions.push(format!("localhost:{port} is left out: keep passing --host-port for this port"));
         }
 
         let passed = parsed(&suggestions.targets);
@@ -190,7 +192,7 @@ impl Learner {
             .retain(|it| !is_own_host(it) && !allowed.contains(it) && !self.is_listed(it) && !is_ignored(advisor, it));
         for target in &failed {
             let advice = ignore_advice(&target.to_string());
-            list.omissions.push(format!("{target} is left out: no connection to it has succeeded{advice}"));
+            list.omissions.push(format!("{target} is left out: no connection to it succeeded{advice}"));
         }
 
         // A name without a dot in the file opens nothing unless it has an address.
@@ -212,7 +214,7 @@ impl Learner {
         }
         for name in stems {
             let advice = if peer_named(name).is_some() { ignore_advice(name) } else { String::new() };
-            list.omissions.push(format!("{name} is left out: it was looked up, but no target has it{advice}"));
+            list.omissions.push(format!("{name} is left out: it was resolved, but never contacted{advice}"));
         }
     }
 }
@@ -222,7 +224,7 @@ impl LearnedList {
     pub(super) fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.omissions.iter().take(MAX_REFUSAL_LINES).cloned().collect();
         if self.omissions.len() > MAX_REFUSAL_LINES {
-            lines.push(format!("{} more are left out", self.omissions.len() - MAX_REFUSAL_LINES));
+            lines.push(format!("{} more targets are left out", self.omissions.len() - MAX_REFUSAL_LINES));
         }
 
         let mut options = Vec::new();
@@ -234,7 +236,7 @@ impl LearnedList {
         if !options.is_empty() {
             lines.push(format!("to allow what the command has reached: {}", options.join(" ")));
         } else if lines.is_empty() {
-            lines.push("the command has reached no server".to_owned());
+            lines.push("the command did not reach any server".to_owned());
         }
         lines
     }

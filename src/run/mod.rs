@@ -103,17 +103,17 @@ const SOMETHING_REFUSED: i32 = 123;
 /// An allowlist with only this target opens nothing: no packet is forwarded to that address.
 const NO_SERVER: &str = "0.0.0.0";
 
-/// Run a command under an allowlist, or on a network
+/// Run a command with a network allowlist, or on a vxmesh network
 ///
-/// The rules hold for every program and protocol, and need neither root nor a daemon. The command keeps its user,
-/// terminal, signals and exit status. What was refused is listed on stderr at the end. Processes that the command
-/// leaves behind end with it.
+/// The allowlist covers every program and protocol. Neither root nor a daemon is required. The command keeps its user,
+/// terminal, signals and exit status. When it exits, refused connections are listed on stderr and any leftover
+/// processes are killed.
 ///
-/// If $https_proxy, $http_proxy or $all_proxy names an HTTP proxy, the command gets one that obeys the rules, and
-/// passes allowed requests on.
+/// If $https_proxy, $http_proxy or $all_proxy specifies an HTTP proxy, the command gets a local proxy that enforces the
+/// rules and forwards allowed requests.
 ///
-/// This protects no files: the command can read and change all that you can. /run is hidden from it, and so are the
-/// unix sockets that listen when it starts, since Docker's or tmux's would lead around the rules.
+/// Files are not protected: the command can read and change anything you can. However, /run and any Unix sockets
+/// listening at startup are hidden, because sockets like Docker's or tmux's could bypass the rules.
 ///
 /// The exit status is 125 if vxmesh fails, 126 if the program cannot be run, and 127 if it is not found.
 #[derive(Debug, Args)]
@@ -127,42 +127,42 @@ Examples:
   vxmesh run --allow github.com:22 --keep-socket \"$SSH_AUTH_SOCK\" -- git pull
   sudo vxmesh run --network blue -- psql -h db")]
 pub(crate) struct RunArgs {
-    /// Allow connections to these targets, and close all others; see `vxmesh policy allow --help`
+    /// Allow connections to these targets only; see `vxmesh policy allow --help`
     #[arg(long, value_name = "TARGET", value_parser = allowed_targets)]
     allow: Vec<String>,
-    /// Allow the targets in this file, one on a line; with --learn, add the new ones to it
+    /// Allow the targets in this file, one per line; --learn appends new ones
     #[arg(long, value_name = "FILE")]
     allow_file: Option<PathBuf>,
     /// Refuse connections to these targets, such as `private`
     #[arg(long, value_name = "TARGET", value_parser = targets)]
     deny: Vec<String>,
-    /// Allow everything but the host's unlisted ports, and print the --allow list that the command needs
+    /// Print the --allow list that the command needs; only unlisted host ports are blocked
     #[arg(long, conflicts_with_all = ["allow", "deny"])]
     learn: bool,
-    /// Exit with status 123 if anything was refused, even if the command has ignored that
+    /// Exit with status 123 if anything was refused, even if the command ignored it
     #[arg(long, conflicts_with = "learn")]
     fail_on_refusal: bool,
-    /// Do not fail the job if these targets are refused, and do not learn them; opens nothing
+    /// Exclude these targets from --fail-on-refusal and --learn, without allowing them
     #[arg(long, value_name = "TARGET", value_parser = ignored_targets)]
     ignore_refusal: Vec<String>,
-    /// Attach the command to this network, by the host's daemon; needs root
+    /// Attach the command to this network through the host's daemon; requires root
     #[arg(long)]
     network: Option<String>,
-    /// Make the command a backend of this service on that network
+    /// Make the command a backend of this service on --network
     #[arg(long, requires = "network")]
     service: Option<String>,
-    /// The command's name on that network, for DNS and for rules
+    /// The command's name on --network, for DNS and rules
     #[arg(long, requires = "network")]
     name: Option<String>,
     #[command(flatten)]
     forwarding: NetworkArgs,
-    /// Let the command use this unix socket, and all that its server can reach; repeat for more
+    /// Let the command use this Unix socket, whose server can bypass the rules (repeatable)
     #[arg(long, value_name = "PATH")]
     keep_socket: Vec<PathBuf>,
-    /// Also close the unix sockets that appear later or are not found; needs Linux 7.1, and forbids mounts
+    /// Also block Unix sockets not found at startup; requires Linux 7.1 and prevents mounting
     #[arg(long)]
     strict_sockets: bool,
-    /// The program, and its arguments
+    /// The program and its arguments
     #[arg(trailing_var_arg = true)]
     command: Vec<OsString>,
 }
@@ -268,7 +268,7 @@ impl RunArgs {
 
         for kept in &self.keep_socket {
             if !fs::metadata(kept).is_ok_and(|found| found.file_type().is_socket()) {
-                bail!("{kept:?} is no unix socket: give --keep-socket the path of one");
+                bail!("{kept:?} is not a unix socket: --keep-socket expects the path of a socket");
             }
             options.extend(["--keep-socket".into(), std::path::absolute(kept)?.into()]);
         }
@@ -319,7 +319,7 @@ impl RunArgs {
     /// or if no option says what it may reach.
     fn rules(&self, file: &FileLists) -> anyhow::Result<Vec<RuleSpec>> {
         if self.command.is_empty() {
-            bail!("the command is missing: write it after --, as in `vxmesh run --allow pypi.org:443 -- make`");
+            bail!("the command is missing: put it after --, as in `vxmesh run --allow pypi.org:443 -- make`");
         }
 
         let warnings: Vec<_> = self.allow.iter().chain(&self.deny).filter_map(|it| mistaken_file_warning(it)).collect();
@@ -337,7 +337,7 @@ impl RunArgs {
         // A command with only forwarded ports gets an allowlist that opens nothing else.
         if allowed.is_empty() && self.deny.is_empty() && !self.learn && self.network.is_none() {
             if !self.forwarding.has_ports() {
-                bail!("no rule is given: add --allow TARGET, or --learn to find the targets, or --network NETWORK");
+                bail!("no rules were given: add --allow TARGET, --learn to discover the targets, or --network NETWORK");
             }
             allowed.push(NO_SERVER.to_owned());
         }

@@ -33,12 +33,12 @@ pub(super) fn mount_tmpfs(target: &Path, options: &str) -> anyhow::Result<()> {
 pub(super) fn private_directory() -> anyhow::Result<PathBuf> {
     unshare(CloneFlags::CLONE_NEWNS).context("cannot create a mount namespace")?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
-        .map_err(|e| anyhow!("cannot keep mounts from the host ({e}): leave the chroot, or {CONTAINER_ADVICE}"))?;
+        .map_err(|e| anyhow!("cannot isolate mounts from the host ({e}): leave the chroot, or {CONTAINER_ADVICE}"))?;
 
     // Some hosts have /dev/shm as a link into /run.
     let mut candidates = STATE_MOUNT_POINTS.map(Path::new).into_iter();
     let directory = candidates.find(|path| path.symlink_metadata().is_ok_and(|found| found.is_dir()));
-    let directory = directory.context("there is no /tmp")?;
+    let directory = directory.context("/tmp does not exist")?;
     mount_tmpfs(directory, "mode=0700")?;
     Ok(directory.to_owned())
 }
@@ -54,10 +54,10 @@ pub(super) fn pin_namespace(namespace: &Namespace, state: &Path) -> io::Result<P
 pub(super) fn mount_own_proc() -> anyhow::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
 
-    let atime = atime_flags("/proc").context("cannot read how /proc is mounted")?;
+    let atime = atime_flags("/proc").context("cannot read the mount options of /proc")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | atime;
     mount(Some("proc"), "/proc", Some("proc"), flags, None::<&str>).map_err(|e| {
-        anyhow!("cannot mount /proc ({e}): remove the mounts that cover parts of it, or {CONTAINER_ADVICE}")
+        anyhow!("cannot mount /proc ({e}): remove the mounts that hide parts of /proc, or {CONTAINER_ADVICE}")
     })
 }
 

@@ -37,13 +37,13 @@ const MAX_WAITING_PROXY_REPORTS: usize = 4096;
 
 #[derive(Debug, Args)]
 pub(super) struct NetworkArgs {
-    /// Let the command reach this TCP port or range of the host's localhost; repeat for more
+    /// Let the command reach this TCP port or range on the host's localhost (repeatable)
     #[arg(long, value_name = "PORT", value_delimiter = ',', value_parser = port_range)]
     host_port: Vec<RangeInclusive<u16>>,
-    /// Let the host's localhost reach this TCP port or range of the command's; repeat for more
+    /// Publish this TCP port or range on the host's localhost (repeatable)
     #[arg(long, value_name = "PORT", value_delimiter = ',', value_parser = port_range)]
     publish: Vec<RangeInclusive<u16>>,
-    /// Append each new refusal to this file as a line of JSON, while the command runs; - is stderr
+    /// Append each new refusal to this file as a JSON line; - means stderr
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
 }
@@ -92,7 +92,10 @@ impl CommandNetwork {
         is_on_network: bool,
     ) -> anyhow::Result<CommandNetwork> {
         let mut hosts = HostsFile::read().unwrap_or_else(|error| {
-            stderr::report("warning", &[format!("cannot read /etc/hosts, so no rule opens its names: {error}")]);
+            stderr::report(
+                "warning",
+                &[format!("cannot read /etc/hosts, so rules cannot allow the names in it: {error}")],
+            );
             HostsFile::default()
         });
         let written = written_rules(&rules).map_err(anyhow::Error::msg)?;
@@ -143,7 +146,8 @@ impl CommandNetwork {
 
         let mut environment = Vec::new();
         for proxy in &self.proxies {
-            let listener = namespace.run_io(|| self.bind_unpublished_port()).context("cannot listen for the proxy")?;
+            let listener =
+                namespace.run_io(|| self.bind_unpublished_port()).context("cannot listen for proxy connections")?;
             let url = proxy.url_for_command(listener.local_addr()?);
             environment.extend(proxy.variables.iter().map(|variable| (*variable, url.clone())));
             self.proxy_listeners.push(listener);
@@ -183,7 +187,7 @@ impl CommandNetwork {
         let static_hosts =
             api::StaticHosts { aliases: self.server_name_aliases(&judge), ..self.static_hosts_for_domain_rules() };
         if let Err(error) = endpoint.register_static_hosts(&static_hosts) {
-            warnings.push(format!("rules by domain do not hold for the names in /etc/hosts: {error:#}"));
+            warnings.push(format!("domain rules do not apply to the names in /etc/hosts: {error:#}"));
         }
         warnings.dedup();
         stderr::report("warning", &warnings);

@@ -89,5 +89,5 @@ fn is_plain_file(file: &Stat) -> bool {
 }
 
 fn no_plain_file() -> io::Error {
-    io::Error::other("it is a link, or no regular file")
+    io::Error::other("it is a link, or not a regular file")
 }

@@ -85,7 +85,7 @@ impl OwnDaemon {
         }
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let last = log.lines().last().unwrap_or("it was killed");
-        Some(anyhow!("the daemon for this command has ended: {}", last.trim_start_matches("vxmesh: ")))
+        Some(anyhow!("the daemon for this command has exited: {}", last.trim_start_matches("vxmesh: ")))
     }
 }
 

@@ -40,7 +40,7 @@ impl RefusalLog {
     /// `-` is stderr.
     pub(super) fn open(path: &Path) -> anyhow::Result<RefusalLog> {
         let sink = LogSink::open(path).map_err(|e| {
-            anyhow!("cannot write to {} ({e}): give --log another file, or - for stderr", path.display())
+            anyhow!("cannot write to {} ({e}): pass a different file to --log, or - for stderr", path.display())
         })?;
         Ok(RefusalLog { sink, lines: Vec::new(), stream_error: None })
     }

@@ -18,8 +18,8 @@ use crate::host::privsep::confinement::landlock;
 pub(super) fn check_strict_sockets() -> anyhow::Result<()> {
     if !landlock::can_close_unix_sockets() {
         bail!(
-            "--strict-sockets needs Landlock 9, which this kernel lacks: boot Linux 7.1 or newer with Landlock \
-             enabled, or leave the option out"
+            "--strict-sockets needs Landlock 9, which this kernel does not have: boot Linux 7.1 or newer with Landlock \
+             enabled, or omit the option"
         );
     }
     Ok(())
@@ -77,8 +77,8 @@ fn mount_copy(copy: &Path, target: &Path, content: &[u8]) -> io::Result<()> {
 /// Restricts the programs that the calling thread starts. The threads of [`mount`] can go on mounting.
 pub(super) fn restrict(has_strict_sockets: bool, kept_sockets: &[PathBuf]) -> anyhow::Result<()> {
     if has_strict_sockets {
-        landlock::close_unix_sockets(kept_sockets).context("cannot close the unix sockets with Landlock")?;
+        landlock::close_unix_sockets(kept_sockets).context("cannot block unix sockets with Landlock")?;
     }
     seccomp::apply().context("cannot filter the command's system calls")?;
-    capabilities::withhold().context("cannot keep capabilities from the command")
+    capabilities::withhold().context("cannot drop the command's capabilities")
 }

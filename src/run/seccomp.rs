@@ -71,7 +71,7 @@ impl Condition {
 /// Restricts the calling thread, which needs CAP_SYS_ADMIN, and the programs that it starts.
 pub(super) fn apply() -> io::Result<()> {
     if !ABIS.iter().any(|abi| abi.name == ARCH) {
-        return Err(io::Error::other(format!("those of {ARCH} are unknown")));
+        return Err(io::Error::other(format!("system call filtering is not supported on {ARCH}")));
     }
 
     let program = program();

@@ -48,13 +48,13 @@ fn addresses_of(name: &str) -> Result<Vec<IpAddr>, String> {
     let config = StubConfig::parse(&text.unwrap_or_default());
     let mut addresses = look_up_within(&config, name, SHORT_NAME_TIMEOUT).addresses;
     let Some(&first) = addresses.first() else {
-        return Err(format!("this host finds no address for {name}; check the name, or start its server first"));
+        return Err(format!("this host cannot resolve {name}; check the name, or start its server first"));
     };
 
     // Unlike /etc/hosts, a resolver is not trusted to lead to the host's localhost.
     addresses.retain(|address| !is_always_closed(*address));
     if addresses.is_empty() {
-        return Err(format!("{name} has the address {first}, which no name opens"));
+        return Err(format!("{name} resolves to {first}, which cannot be allowed by name"));
     }
     Ok(addresses)
 }

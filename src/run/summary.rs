@@ -150,16 +150,16 @@ impl RefusalTally {
         if self.counts.len() > MAX_REFUSAL_LINES {
             let more = self.counts.len() - MAX_REFUSAL_LINES;
             let attempts: u64 = self.counts.values().skip(MAX_REFUSAL_LINES).sum();
-            lines.push(format!("refused: {more} more, {attempts} times in all; --log lists each"));
+            lines.push(format!("refused: {more} more, {attempts} times in total; use --log to list them all"));
         }
         if self.unlisted > 0 {
-            lines.push(format!("{} further attempts have failed, too many to tell apart", self.unlisted));
+            lines.push(format!("{} more attempts failed, too many to list individually", self.unlisted));
         }
         if self.reverse_lookups > 0 {
-            lines.push("reverse lookups got no answer: most programs do without them".to_owned());
+            lines.push("reverse DNS lookups were not answered: most programs do not need them".to_owned());
         }
         if let Some(error) = &self.log_error {
-            lines.push(format!("the file of --log lacks refusals: {error}"));
+            lines.push(format!("some refusals are missing from the --log file: {error}"));
         }
         lines
     }

@@ -55,7 +55,7 @@ impl SurveyChild {
     pub(super) fn spawn() -> anyhow::Result<SurveyChild> {
         let mut command = init_command();
         command.arg("--survey").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.spawn().map(SurveyChild).context("cannot start the search for unix sockets")
+        command.spawn().map(SurveyChild).context("cannot scan for unix sockets")
     }
 
     /// Waits for the survey, and leaves it for [`HostSurvey::load`].
@@ -63,7 +63,7 @@ impl SurveyChild {
         let output = self.0.wait_with_output()?;
         ensure!(
             output.status.success(),
-            "the search for unix sockets has ended with {}: {}",
+            "the scan for unix sockets failed with {}: {}",
             output.status,
             String::from_utf8_lossy(&output.stderr).trim().trim_start_matches("vxmesh: ")
         );

@@ -35,7 +35,7 @@ pub(super) fn ignored_targets(list: &str) -> Result<String, String> {
     let list = allowed_targets(list)?;
     for Rule { target, .. } in Rule::parse_list(Action::Allow, Direction::Egress, &list)? {
         if matches!(target.peer, Peer::Network(_) | Peer::Label(..)) {
-            return Err(format!("the refusals of {target} cannot be ignored: write a name, an address or a subnet"));
+            return Err(format!("refusals of {target} cannot be ignored: use a name, an address or a subnet"));
         }
     }
     Ok(list)
@@ -134,7 +134,7 @@ fn is_padding(c: char) -> bool {
 fn list_of(words: &[&str]) -> Result<String, String> {
     // Each word of a remark would be a target: "pypi.org for any package" would open everything, as would a bullet.
     if let Some(word) = words.iter().find(|word| word.contains(is_padding) || **word == "*") {
-        return Err(format!("{word:?} is no single target: write one on a line, and # before a comment"));
+        return Err(format!("{word:?} is not a single target: write one target per line, and start comments with #"));
     }
     let list = allowed_targets(&words.join(","))?;
     Rule::parse_list(Action::Allow, Direction::Egress, &list)?;

@@ -130,7 +130,7 @@ async fn only_accepts(prober: PathProber<'_>, question: &ExplainQuestion, told: 
     let PathTarget::Port { host, .. } = way.to else { return false };
     way.protocol == PathProtocol::Tcp
         && outage.is_some_and(|outage| outage.fault.stops_gossip(question.host, host))
-        && told.steps.iter().any(|step| step.step == "route" && step.found.contains("is outside"))
+        && told.steps.iter().any(|step| step.step == "route" && step.found.contains("is an external address"))
         && matches!(timeout(FIRST_PROBE_TIMEOUT, EchoClient::connect(prober.lab, way)).await, Ok(Ok(_)))
 }
 

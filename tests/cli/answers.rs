@@ -96,7 +96,8 @@ fn says_where_the_daemon_was_looked_for() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("vxmesh.sock");
     let expected = format!(
-        "vxmesh: the daemon does not answer at {}: start it with \"vxmesh daemon\" or name its socket with --socket\n",
+        "vxmesh: the daemon does not answer at {}: start it with \"vxmesh daemon\" \
+         or specify its socket with --socket\n",
         socket.display()
     );
     let output = run(&["status", "--socket", socket.to_str().unwrap()]);
@@ -132,7 +133,7 @@ fn a_users_stopped_daemon_is_started_by_its_unit() {
 fn a_daemon_that_hangs_up_is_an_error() {
     let daemon = FakeDaemon::start([]);
     let output = run_at(&daemon, &["status"]);
-    assert!(err(&output, 1).contains("broke off"), "{}", text(&output.stderr));
+    assert!(err(&output, 1).contains("closed the connection"), "{}", text(&output.stderr));
 }
 
 #[test]
@@ -142,7 +143,7 @@ fn the_daemons_sentence_is_the_users_sentence() {
     assert_eq!(err(&output, 1), "vxmesh: network web has 2 endpoints\n");
     let daemon = FakeDaemon::start([(404, json!("nothing like it"))]);
     let output = run_at(&daemon, &["status"]);
-    assert!(err(&output, 1).starts_with("vxmesh: the daemon answers GET /v1/status with 404"));
+    assert!(err(&output, 1).starts_with("vxmesh: the daemon answered GET /v1/status with 404"));
 }
 
 #[test]
@@ -511,7 +512,7 @@ fn status_reads_well_and_as_json() {
         "  vni        16773120   2      host-b 16764120 (16764120 free), host-a 9000 (8998 free)\n",
         "Refused\n  host-c      future-version   7\n  (unknown)   bad-seal         9\n",
         "Underlay\n  VTEP        192.0.2.1\n",
-        "Ciphers\n  AES-256-GCM         285 ns for a full packet\n",
+        "Ciphers\n  AES-256-GCM         285 ns per full-size packet\n",
         "  NETWORK   SEALED   OPENED   CLEAR REFUSED   CLEAR SENT   CLEAR TAKEN   STATE\n",
         "  red       12       11       3               0            0             no traffic to host-c: \
          host-c sleeps\n",
@@ -563,7 +564,7 @@ fn a_frozen_daemon_is_given_up() {
     // Clients connect, and nobody accepts.
     let _frozen = UnixListener::bind(&socket).unwrap();
     let output = run(&["status", "--socket", socket.to_str().unwrap()]);
-    assert!(err(&output, 1).contains("answers nothing: restart it"), "{}", text(&output.stderr));
+    assert!(err(&output, 1).contains("is not responding: restart it"), "{}", text(&output.stderr));
 }
 
 /// Labels and refusals of other hosts can have any characters.

@@ -77,11 +77,11 @@ fn init_posts_the_pools_and_says_how_others_join() {
     ];
     assert_eq!(
         ok(&run_at(&daemon, &args)),
-        "Cluster fedcba9876543210 is set up, and this host is its first node. \
-         Subnets that nobody chooses are /26 of 10.0.0.0/8,172.20.0.0/14.\n\n\
-         To add a host to this cluster, run there:\n\n    \
+        "Cluster fedcba9876543210 is set up, with this host as its first member. \
+         Networks without --subnet get a /26 from 10.0.0.0/8,172.20.0.0/14.\n\n\
+         To add a host to this cluster, run this on the new host:\n\n    \
          vxmesh cluster join --token - 192.0.2.1:7946\n\n\
-         The command asks for the token. Paste this one:\n\n    secret-1\n"
+         When the command asks for the token, paste this:\n\n    secret-1\n"
     );
     let output = run_at(&daemon, &["cluster", "init", "--format", "json"]);
     assert_eq!(serde_json::from_str::<Value>(ok(&output)).unwrap(), cluster());
@@ -125,7 +125,7 @@ fn rotate_key_names_the_new_key() {
     rotated["next_key"] = json!(6);
     let daemon = FakeDaemon::start([(200, rotated)]);
     let output = run_at(&daemon, &["cluster", "rotate-key"]);
-    let expected = "Key 6 will protect control traffic as soon as all nodes have it.\n";
+    let expected = "Key 6 will protect control traffic as soon as all hosts have it.\n";
     assert_eq!(ok(&output), expected);
     assert_eq!(lines(&daemon), ["POST /v1/cluster/key/rotate"]);
 }
@@ -136,7 +136,7 @@ fn join_takes_the_token_as_an_option_from_the_environment_or_from_stdin() {
     let hosts = ["host-b", "[fd00::1]:7947"];
     let join = ["cluster", "join", "host-b", "[fd00::1]:7947"];
     let output = run_at(&daemon, &[&join[..], &["--token", "secret-1"]].concat());
-    let joined = "This host is in cluster fedcba9876543210 now, one of 3 nodes.\n";
+    let joined = "This host is now in cluster fedcba9876543210, which has 3 hosts.\n";
     assert_eq!(ok(&output), joined);
 
     let mut command = vxmesh(&[&join[..], &["--format", "json"]].concat());

@@ -84,7 +84,7 @@ fn filters_with_one_key_are_alternatives_except_labels() {
     let output = run_at(&daemon, &["node", "ls", "-f", "label=x"]);
     assert_eq!(
         err(&output, 1),
-        "vxmesh: there is no filter \"label\": use name, id, state, availability, role, version\n"
+        "vxmesh: unknown filter \"label\": use one of name, id, state, availability, role, version\n"
     );
 }
 
@@ -116,7 +116,7 @@ fn nodes_and_endpoints_have_filters_of_their_own() {
         assert_eq!(ask(&format!("endpoint ls -f {filter} --format {{{{.Name}}}}"), answers).0, names, "{filter}");
     }
     let output = run_at(&FakeDaemon::start([(200, nodes)]), &["node", "ls", "-f", "state=dwon"]);
-    assert_eq!(err(&output, 1), "vxmesh: there is no state \"dwon\": use up, down, away, unknown, removed\n");
+    assert_eq!(err(&output, 1), "vxmesh: unknown state \"dwon\": use one of up, down, away, unknown, removed\n");
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn a_service_is_named_by_an_option_and_has_no_image() {
     let (_, requests) = ask("service create --name shop --network web", [service("shop")]);
     assert_eq!(requests[0].body["name"], "shop");
     let output = run(&["service", "create", "--name", "shop", "--network", "web", "nginx"]);
-    assert!(err(&output, 1).contains("starts no containers: leave \"nginx\" out"));
+    assert!(err(&output, 1).contains("does not start containers: omit \"nginx\""));
 }
 
 #[test]

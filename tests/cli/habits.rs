@@ -35,7 +35,7 @@ fn each_duration_takes_a_unit() {
         assert_eq!(daemon.requests()[0].body[field], Value::from(90), "{line}");
     }
     for line in ["detach web --drain 25h", "node drain --drain 25h"] {
-        assert!(err(&run(&Vec::from_iter(line.split(' '))), 2).contains("86400 seconds at most"), "{line}");
+        assert!(err(&run(&Vec::from_iter(line.split(' '))), 2).contains("maximum is 86400 seconds"), "{line}");
     }
     ok(&run(&["bench", "--list", "--seconds", "500ms"]));
 }

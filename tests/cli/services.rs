@@ -80,7 +80,7 @@ fn create_accepts_ports_of_sctp_and_says_that_they_are_closed() {
     assert_eq!(text(&output.stdout), "0123456789abcdef".repeat(4) + "\n");
     assert_eq!(
         text(&output.stderr),
-        "warning: published port *:7-8->17-18/sctp is closed: ports of SCTP are not opened on hosts\n"
+        "warning: published port *:7-8->17-18/sctp is closed: SCTP ports cannot be opened on hosts\n"
     );
     assert_eq!(daemon.requests()[0].body["published"][3]["protocol"], "sctp");
 }

@@ -166,7 +166,7 @@ fn the_list_of_verbs_above_is_complete() {
 #[test]
 fn the_options_of_networks_are_explained() {
     let help = run(&["network", "create", "--help"]);
-    for part in ["--opt encrypted", "`encrypted` seals all", "It cannot be changed later"] {
+    for part in ["--opt encrypted", "`encrypted` encrypts all", "It cannot be changed later"] {
         assert!(ok(&help).contains(part), "{part}");
     }
 }
@@ -196,7 +196,7 @@ fn bad_usage_is_explained_with_status_2() {
         (&["network", "create"], "<NAME>"),
         (&["network", "create", "n", "--subnet", "10.1.0.0"], "not a subnet: write"),
         (&["network", "create", "n", "--gateway", "10.1.0.1/24"], "not an IP address: write"),
-        (&["network", "create", "n", "--vni", "16777216"], "does not fit 24 bits"),
+        (&["network", "create", "n", "--vni", "16777216"], "does not fit in 24 bits"),
         (&["network", "create", "n", "--mtu", "65536"], "65536"),
         (&["network", "create", "n", "--opt", "=x"], "write KEY=VALUE"),
         (&["network", "create", "n", "-d", "bridge"], "vxmesh, vxmesh:swarm, overlay"),
@@ -249,9 +249,9 @@ fn a_slip_gets_one_tip_that_leads_on() {
         ("stauts", "'status'"),
         ("service udpaet shop", "'update'?"),
         ("status --clsuter", "'--cluster'?"),
-        ("node undrain h2", "'vxmesh node' has ls, "),
-        ("service rename shop store", "'vxmesh service' has create, "),
-        ("policy add db app:5432", "'vxmesh policy' has allow, "),
+        ("node undrain h2", "subcommands of 'vxmesh node' are ls, "),
+        ("service rename shop store", "subcommands of 'vxmesh service' are create, "),
+        ("policy add db app:5432", "subcommands of 'vxmesh policy' are allow, "),
         ("peers", "'vxmesh --help' lists"),
         ("reinstall docker", "'vxmesh --help' lists"),
         ("service update shop --publish 9090:80", "use '--publish-add'"),
@@ -292,7 +292,7 @@ fn a_failed_start_is_a_line_of_json_if_the_log_is() {
     let config = config.to_str().unwrap();
     let missing = ["daemon", "--log-format", "json", "--config", "/nonexistent.toml"];
     for (args, says) in [
-        (&["daemon", "--config", config][..], "the node's name is empty"),
+        (&["daemon", "--config", config][..], "the host's name is empty"),
         (&missing, "cannot read the configuration file /nonexistent.toml"),
     ] {
         let output = run(args);

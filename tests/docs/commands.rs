@@ -9,14 +9,8 @@ use vxmesh::cli::Cli;
 use crate::files;
 
 /// Quotations that begin like a command, and are none. The numbered ones are prologues of Noise.
-const NOT_COMMANDS: &[&str] = &[
-    "vxmesh does not run on this host",
-    "vxmesh fdb ls",
-    "vxmesh {what} ls",
-    "vxmesh data 1",
-    "vxmesh join 1",
-    "vxmesh member 1",
-];
+const NOT_COMMANDS: &[&str] =
+    &["vxmesh fdb ls", "vxmesh {what} ls", "vxmesh data 1", "vxmesh join 1", "vxmesh member 1"];
 /// Messages that speak of a verb, and advise nothing.
 const NAMES_IN_MESSAGES: [&str; 2] = ["vxmesh run", "vxmesh apply -f"];
 /// Its quotations are the labels of key derivations.

@@ -56,7 +56,7 @@ names_only_the_full_disk() {
     local status
     status=$(as_user vxmesh status) || return
     echo "$status"
-    grep -A 1 '^1 problem' <<<"$status" | grep 'the disk of'
+    grep -A 1 '^1 problem' <<<"$status" | grep 'the disk containing'
 }
 
 # eventually COMMAND…

@@ -102,10 +102,10 @@ fn describe(command: &Command, depth: usize, page: &mut String) {
 #[test]
 fn the_command_line_is_up_to_date() {
     let mut page = "# Command-line reference\n\n\
-        All commands and options, as `--help` and the manual pages have them. \
-        [Docker's commands](docker-commands.md) has filters and templates.\n\n\
-        The exit status is 0 for success, 1 for a failure, 2 for a wrong command line, and 78 if the daemon refuses \
-        its configuration or its state.\n"
+        This page lists all commands and options, with the same text as `--help` and the manual pages. \
+        For filters and templates, see [Docker commands](docker-commands.md).\n\n\
+        The exit status is 0 on success, 1 on failure, 2 for an invalid command line, and 78 if the daemon rejects \
+        its configuration or its stored state.\n"
         .to_owned();
     describe(&command_line(), 0, &mut page);
     check_generated("cli.md", "src/cli", &page);
@@ -114,11 +114,11 @@ fn the_command_line_is_up_to_date() {
 #[test]
 fn the_configuration_is_up_to_date_and_has_each_option_of_the_daemon() {
     let mut page = "# Configuration reference: vxmesh.toml\n\n\
-        The daemon reads `/etc/vxmesh/vxmesh.toml`, unless it gets `--config`, `--data-dir` or `--socket`. \
-        Every key may be left out, \
-        and unknown keys are refused. Each key is also an [option](cli.md#vxmesh-daemon) of that name, which \
+        The daemon reads `/etc/vxmesh/vxmesh.toml`, unless you pass `--config`, `--data-dir` or `--socket`. \
+        Every key is optional, and unknown keys are rejected. \
+        Each key has a [command-line option](cli.md#vxmesh-daemon) with the same name, which \
         overrides the file. Some keys can be [reloaded](../start/guide.md#reload-the-configuration).\n\n\
-        The value shown is the default, unless the text says what holds if the key is left out.\n\n\
+        The value shown is the default, unless the description says otherwise.\n\n\
         | key | |\n| --- | --- |\n"
         .to_owned();
     let mut keys = BTreeSet::new();
@@ -141,9 +141,10 @@ fn the_configuration_is_up_to_date_and_has_each_option_of_the_daemon() {
 #[test]
 fn the_drop_reasons_are_up_to_date() {
     let mut page = "# Drop reasons\n\n\
-        Each dropped packet counts under one reason. `vxmesh status --all` lists those that have occurred, \
-        `vxmesh flows` names the connection, and Prometheus has `vxmesh_drops_total`. Many drops are right: \
-        [Problems](problems.md#limits-and-dropped-traffic) says which become a problem in `status`.\n\n\
+        Each dropped packet is counted under one reason. `vxmesh status --all` lists the reasons seen so far, and \
+        `vxmesh flows` shows the affected connections. The Prometheus metric is `vxmesh_drops_total`. \
+        Many drops are normal. [Problems](problems.md#limits-and-dropped-traffic) explains which ones `status` \
+        reports.\n\n\
         | reason | |\n| --- | --- |\n"
         .to_owned();
     let mut reasons = DropReason::ALL.to_vec();

@@ -185,7 +185,7 @@ fn only_the_container_that_names_the_host_reaches_it(host: &Host) {
     host.refuses(&format!("{} nc -w 30 {gateway} 5432", exec("app")), "No route to host");
     assert!(
         host.run(&format!("vxmesh explain $(docker ps --format '{{{{.Names}}}}' | grep tool) {gateway}:5432 || true"))
-            .contains("open to containers")
+            .contains("containers may reach")
     );
 }
 

@@ -152,10 +152,10 @@ fn an_installation_names_the_file_that_wins() {
     need!(engines::can_run());
     let host = Host::without_engine(&Underlay::new(), 1);
     host.start_daemon("");
-    assert!(!host.run("vxmesh install cni web").contains("pods get"));
+    assert!(!host.run("vxmesh install cni web").contains("pods will use"));
     host.run(r#"echo '{"name": "cbr0"}' >/etc/cni/net.d/10-flannel.conflist"#);
     let said = host.run("vxmesh install cni web");
-    assert!(said.contains("pods get cbr0") && said.contains("10-flannel.conflist"), "{said}");
+    assert!(said.contains("pods will use cbr0") && said.contains("10-flannel.conflist"), "{said}");
 }
 
 /// Whether containerd says that pods get a network.

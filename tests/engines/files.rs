@@ -24,7 +24,7 @@ fn installations_leave_the_files_of_others() {
     let settings = "/etc/containers/containers.conf.d/vxmesh.conf";
     for file in [link, list, settings] {
         host.run(&format!("mkdir -p $(dirname {file}); echo '# mine' >{file}"));
-        host.refuses("vxmesh install podman web", &format!("has not made {file}"));
+        host.refuses("vxmesh install podman web", &format!("{file} was not created by vxmesh"));
         host.run(&format!("vxmesh uninstall podman; grep mine {file}; rm {file}"));
     }
     // The program has moved since the last installation.
@@ -42,16 +42,16 @@ fn files_in_the_place_of_sockets_stay() {
     let files = ["/run/file", "/var/lib/vxmesh/edge.sock", "/var/lib/vxmesh/interfaces.sock"];
     files.iter().for_each(|file| put(&host, file));
     // With --user, a daemon takes no directory that has only such files.
-    host.refuses("env -u VXMESH_USER vxmesh daemon --socket /run/file", "no socket");
+    host.refuses("env -u VXMESH_USER vxmesh daemon --socket /run/file", "not a socket");
     host.start_daemon("");
     host.run("vxmesh network create web; vxmesh attach web --tap vm0");
     let (api, machine) = ("/run/vxmesh/vxmesh.sock", "/run/vm0.sock");
-    host.refuses("vxmesh tap-socket vm0 /run/file", "no socket");
+    host.refuses("vxmesh tap-socket vm0 /run/file", "not a socket");
     host.refuses(&format!("vxmesh tap-socket vm0 {api}"), "another process");
 
     // Files take the place of sockets that are open.
     let server = host.run(&format!("vxmesh tap-socket vm0 {machine} >/run/said 2>&1 & echo $!"));
-    wait_until("the socket is there", || host.try_run("grep 'is at' /run/said").status.success());
+    wait_until("the socket is there", || host.try_run("grep 'is available at' /run/said").status.success());
     put(&host, machine);
     host.run(&format!("vxmesh detach vm0; tail --pid={server} -s .02 -f /dev/null"));
     put(&host, api);
@@ -65,7 +65,7 @@ fn a_file_that_could_not_be_put_back_is_no_resolv_conf() {
     let host = Host::without_engine(&Underlay::new(), 1);
     host.start_daemon("");
     host.run("vxmesh network create web; ip netns add box; seq 20000 >/run/resolv.conf");
-    host.refuses("vxmesh attach web --netns box --resolv-conf /run/resolv.conf", "too long");
+    host.refuses("vxmesh attach web --netns box --resolv-conf /run/resolv.conf", "too large");
     host.run("seq 20000 | cmp - /run/resolv.conf");
 }
 

@@ -75,7 +75,7 @@ fn docker_starts_and_goes_on_while_the_daemon_is_away() {
     host.docker(&[&create[..], &["meanwhile"]].concat());
     let asked = Instant::now();
     let said = refusal(&host, &hello("before"));
-    assert!(said.contains("vxmesh does not run on this host"), "{said}");
+    assert!(said.contains("vxmesh is not running on this host"), "{said}");
     assert!(asked.elapsed() < Duration::from_secs(10));
     host.start_vxmesh();
     assert_eq!(host.run(&hello("before")), "hello");

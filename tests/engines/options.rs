@@ -65,9 +65,9 @@ fn ports_follow_their_container_and_none_is_given_twice() {
         leads(&underlay, host, port, name);
     }
     let run = |ports: &str| format!("docker run --rm --network two {ports} busybox true");
-    a.refuses(&run("-p 8000-8002:80"), "no port of 8000-8002/tcp is free");
+    a.refuses(&run("-p 8000-8002:80"), "no port in 8000-8002/tcp is free");
     b.refuses(&run("-p 127.0.0.1:8000:80"), "port is already allocated");
-    a.refuses(&run("-p 8001:80"), "8001/tcp: busybox (process");
+    a.refuses(&run("-p 8001:80"), "8001/tcp: it is in use by busybox (process");
     a.run(&run("-p 8000:80/udp -p 0.0.0.0:8003:80 -p [::]:8003:80 -p 80"));
     // The daemon gives up a port from which it sends VXLAN.
     let sockets = a.run("ss --no-header --udp --listening --numeric src 192.0.2.1 sport ge 32768");
@@ -82,7 +82,7 @@ fn networks_keep_their_options_and_outlive_the_pruning_of_other_hosts() {
     let [a, b] = hosts(&Underlay::new());
     a.run("vxmesh network create six --subnet fd00:6::/64");
     let router = format!("{CREATE} --subnet 10.70.0.0/24 --aux-address router=10.70.0.2");
-    a.refuses(&format!("{router} ranged"), "router=10.70.0.2: give an --ip-range");
+    a.refuses(&format!("{router} ranged"), "router=10.70.0.2 could be assigned to a container: specify an --ip-range");
     let ipv6 = "--ipv6 --subnet fd00:70::/64 --ip-range fd00:70::70:0/112";
     a.run(&format!("{router} --ip-range 10.70.0.200/29 {ipv6} ranged"));
     eventually(&b, "docker network inspect ranged | grep 10.70.0.200/29");
@@ -110,7 +110,7 @@ fn networks_keep_their_options_and_outlive_the_pruning_of_other_hosts() {
     eventually(&b, "! docker network inspect ranged");
 
     // Docker has the network without IPv4, or the log says once that it cannot.
-    let said = "network six is not in Docker: .*Docker before version 28";
+    let said = "cannot create network six in Docker: .*Docker versions before 28";
     for host in [&a, &b] {
         let once = format!("test $(grep -c '{said}' /var/log/vxmesh.log) = 1");
         eventually(host, &format!("docker network inspect six || {once}"));
@@ -135,12 +135,12 @@ fn options_of_swarms_networks_work_or_are_refused_by_name() {
     moves_with_its_port(&underlay, &b);
 
     let context = format!("docker -H unix:///run/vxmesh/docker.sock {create}");
-    a.refuses(&format!("{context} --opt encrypt typo"), "no option \"encrypt\"");
+    a.refuses(&format!("{context} --opt encrypt typo"), "unknown option \"encrypt\"");
     let router = "--subnet 10.70.0.0/24 --aux-address router=10.70.0.2";
-    a.refuses(&format!("{context} {router} routed"), "give an --ip-range");
+    a.refuses(&format!("{context} {router} routed"), "specify an --ip-range");
     a.refuses(&format!("{context} --ipv6 --subnet fd00:6::/64 six"), "without --ipv6");
     a.run(&format!("docker {create} --opt encrypt typo"));
-    b.refuses("docker run --rm --network typo busybox true", "no option \"encrypt\"");
+    b.refuses("docker run --rm --network typo busybox true", "unknown option \"encrypt\"");
     a.wait_problem("swarm_network_refused", &["typo"]);
 
     stops_by_its_own_signal(&a);

@@ -145,15 +145,15 @@ fn an_installation_repairs_a_network_and_takes_none_of_others() {
     host.run("podman network create -d vxmesh safe");
     assert!(host.run("podman network inspect safe").contains(r#""encrypted": "true""#));
     let refused = host.try_run("podman network create -d vxmesh --disable-dns new");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("--disable-dns: leave it out"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--disable-dns: remove it"));
     let refused = host.try_run("podman network create -d vxmesh --route 10.7.0.0/24,10.9.0.9 new");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("--route: leave it out"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--route: remove it"));
     host.run("podman network create -d vxmesh --ipv6 both");
     let address = "podman run --cgroup-parent /$CGROUP --rm --network both busybox ip -6 address";
     assert!(host.run(address).contains("inet6 fd"));
     host.run("podman network create other");
     let refused = host.try_run("vxmesh install podman other");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("with the driver bridge"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("uses the bridge driver"));
     options_of_a_container_work_or_are_refused(&host);
     compose_gets_a_network_and_a_word_on_its_options(&host);
 }
@@ -170,9 +170,9 @@ fn compose_gets_a_network_and_a_word_on_its_options(host: &Host) {
     eventually(host, &format!("{run} --rm busybox get db | grep ^db"));
 
     let status = "vxmesh status | tr -s '\\n ' ' '";
-    host.run(&format!("{status} | grep 'shop_default has neither encryption nor rules'"));
+    host.run(&format!("{status} | grep 'shop_default did not get encryption or rules'"));
     host.run("vxmesh network update shop_default --label-rm vxmesh.options-unknown");
-    assert!(!host.run(status).contains("neither encryption"));
+    assert!(!host.run(status).contains("did not get encryption"));
 }
 
 fn options_of_a_container_work_or_are_refused(host: &Host) {
@@ -185,6 +185,6 @@ fn options_of_a_container_work_or_are_refused(host: &Host) {
     eventually(host, "podman exec tool nc -w 30 home 5432");
     host.run("vxmesh service ls | grep ' shop  *2/2 '");
     let explained = host.run("vxmesh explain plain host.containers.internal:5432 2>&1 || true");
-    assert!(explained.contains("by /etc/hosts") && explained.contains("closed to containers"), "{explained}");
+    assert!(explained.contains("from /etc/hosts") && explained.contains("blocked for containers"), "{explained}");
     host.refuses("podman run --cgroup-parent /$CGROUP --network web --label vxmesh.service=none busybox true", "none");
 }

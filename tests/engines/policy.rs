@@ -26,7 +26,7 @@ fn plain_docker(number: u8) {
     let (_server, host) = (server(&underlay), Host::start(&underlay, number));
     host.start_vxmesh();
     let create = "docker network create -d vxmesh --ipam-driver vxmesh";
-    host.refuses(&format!("{create} -o alow=192.0.2.9 typo"), "\"alow\": write \"allow\"");
+    host.refuses(&format!("{create} -o alow=192.0.2.9 typo"), "\"alow\": use \"allow\"");
     host.run(&format!("{create} -o allow=192.0.2.9:81 agents; {create} open; {create} bridged"));
 
     // These take seconds to appear in `status`.
@@ -45,7 +45,7 @@ fn plain_docker(number: u8) {
     let web = inspect(&host, "web");
     assert_eq!(web["labels"], json!({ "com.docker.compose.project": "shop", "team": "video" }));
     assert_eq!(web["rate"], json!({ "out": 50_000_000, "in": 50_000_000 }));
-    host.run("grep 'counts bytes, as in tc, and so means 50mbit' /var/log/vxmesh.log");
+    host.run("grep 'is in bytes per second (as in tc), which is 50mbit' /var/log/vxmesh.log");
     assert!(underlay.run(&format!("curl -s --max-time 20 {}:8080/cgi-bin/page", host.address())).ends_with(".254"));
 
     assert_eq!(host.run(&format!("docker run --rm --network agents {CALLS}")), "81");
@@ -62,12 +62,15 @@ fn plain_docker(number: u8) {
     host.wait_problem("labels_refused", &["typo", "vxmesh.alow"]);
     assert!(!host.try_run("docker exec typo ping -c 1 -w 1 192.0.2.9").status.success());
     host.wait_problem("label_without_network", &["stray"]);
-    host.wait_problem("label_not_in_force", &["sidecar", "vxmesh.deny", "it uses the network of"]);
+    host.wait_problem("label_not_in_force", &["sidecar", "vxmesh.deny", "shares another container's network"]);
     assert!(!host.has_problem("label*", &["freed"]));
     for verb in ["status", "policy ls"] {
-        eventually(&host, &format!("vxmesh {verb} 2>&1 | grep 'container old has another interface'"));
+        eventually(
+            &host,
+            &format!("vxmesh {verb} 2>&1 | grep 'container old can bypass its rules through another interface'"),
+        );
     }
-    host.run("vxmesh policy check old 192.0.2.9:81 | grep 'can pass in spite of the rules'");
+    host.run("vxmesh policy check old 192.0.2.9:81 | grep 'can bypass the rules'");
     // As the problem advises.
     host.run("docker restart -t 0 old");
     assert!(!host.try_run("docker exec old ping -c 1 -w 1 192.0.2.9").status.success());
@@ -75,7 +78,7 @@ fn plain_docker(number: u8) {
     assert_eq!(host.run("docker exec old ls /sys/class/net | grep -c eth"), "1", "no interface on Docker's bridge");
     assert!(!host.try_run("docker exec old ping -c 1 -w 1 192.0.2.9").status.success());
     let proxy = "docker -H unix:///run/vxmesh/docker.sock";
-    host.refuses(&format!("{proxy} create --label vxmesh.rate=fast busybox"), "\"fast\" is no rate");
+    host.refuses(&format!("{proxy} create --label vxmesh.rate=fast busybox"), "\"fast\" is not a valid rate");
 }
 
 #[test]
@@ -90,7 +93,7 @@ fn podmans_labels(host: &Host, network: &str) {
     assert_eq!(host.run(&format!("{run} --rm --network {network} {CALLS}")), "81");
     assert_eq!(host.run(&format!("{run} --rm --network web --label vxmesh.allow=192.0.2.9:81 {CALLS}")), "81");
     host.run("tar -c -C /run/image . | podman import --quiet --change 'LABEL vxmesh.allow=host:22' - nosy");
-    host.refuses(&format!("{run} --rm --network web nosy true"), "cannot open a port of the host");
+    host.refuses(&format!("{run} --rm --network web nosy true"), "cannot allow access to host ports");
     host.refuses(&format!("{run} --rm --network web -l vxmesh.alow=a.org busybox true"), "vxmesh.alow");
     let labels = "-l vxmesh.rate-in=125kbps -l team=video";
     host.run(&format!("{run} -d --name db --network web {labels} busybox web"));
@@ -116,7 +119,7 @@ fn podmans_options_and_labels_hold_from_the_first_packet() {
     // Only netavark passes a plug-in's stderr on.
     let run = "podman run --cgroup-parent /$CGROUP --rm --network web";
     let said = host.run(&format!("{run} --label vxmesh.rate=125kbps busybox true 2>&1"));
-    assert!(said.contains("counts bytes, as in tc, and so means 1mbit"), "{said}");
+    assert!(said.contains("is in bytes per second (as in tc), which is 1mbit"), "{said}");
 }
 
 /// `web` is a network of vxmesh.
@@ -175,7 +178,7 @@ fn labels_hold_for_pods(host: &Host) {
     assert_eq!(host.run(&format!("podman exec second {calls}")), "82");
 
     host.run("podman pod stop --time 0 pair; podman create --pod pair --label vxmesh.deny=any busybox web");
-    host.refuses("podman pod start pair", "differ in the label vxmesh.deny");
+    host.refuses("podman pod start pair", "different values for the label vxmesh.deny");
     // Their cgroups are not below the host's.
     host.run("podman pod rm --all --force --time 0");
 }

@@ -111,7 +111,7 @@ fn an_early_answer_to_a_long_request_arrives() {
         assert_eq!(answer, r#"{"message":"No such container: nobody"}"#);
     }
     let post = format!("{put} --request POST http://docker/services/create");
-    let refused = r#"{"message":"the request is longer than 4 MB: use dockerd's own socket"}"#;
+    let refused = r#"{"message":"the request is larger than 4 MB: connect to dockerd directly"}"#;
     assert_eq!(shell(&host, &post), refused);
 }
 
@@ -145,7 +145,7 @@ fn published_ports_are_a_label_for_dockerd_and_ports_for_its_clients() {
     update(&["--publish-add", "5353:53/udp", "--publish-rm", "81"]);
     assert_eq!(stored()["Labels"]["vxmesh.publish"], "5353:53/udp,8080:80/tcp");
     let refused = shell(&host, &format!("{create} --name other --publish 8080:80 busybox"));
-    assert!(refused.contains("port 8080/tcp is published by service web already"), "{refused}");
+    assert!(refused.contains("port 8080/tcp is already published by service web"), "{refused}");
     update(&["--publish-rm", "80", "--publish-rm", "53/udp"]);
     assert_eq!((ports(), stored()["Labels"].clone()), (String::new(), json!({})));
     assert_eq!(networks(&stored()), Value::Null);

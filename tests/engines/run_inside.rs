@@ -25,7 +25,7 @@ fn each_lack_of_a_container_gets_the_options_with_which_run_works() {
         let said = String::from_utf8(refused.stderr).unwrap();
         assert!(refused.status.code() == Some(125) && said.lines().count() == 1, "{options}: {said}");
         assert!(!said.contains("as root"), "{options}: {said}");
-        advice.push(said.split_once("start that with ").expect(&said).1.trim().to_owned());
+        advice.push(said.split_once("start it with ").expect(&said).1.trim().to_owned());
     }
 
     advice.dedup();

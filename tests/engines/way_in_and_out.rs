@@ -59,7 +59,10 @@ fn a_late_offer_brings_no_removed_network_back(a: &Host, b: &Host) {
     a.run("docker network rm shop_default");
     eventually(b, "! docker network inspect shop_default");
 
-    b.refuses(&format!("docker network create -d vxmesh --ipam-driver vxmesh {offer} shop_default"), "has removed");
+    b.refuses(
+        &format!("docker network create -d vxmesh --ipam-driver vxmesh {offer} shop_default"),
+        "was removed from the cluster",
+    );
 }
 
 #[test]

@@ -100,8 +100,8 @@ fn upgrade(machine: &mut Machine, from: &str, to: &str) {
         machine.run("vxmesh status --all | grep -E 'Landlock +on'");
     }
     // Only the edge process of 0.1 cannot hand its connections over.
-    machine
-        .run("eventually sh -c 'vxmesh status | grep -A1 ^1.problem | grep runs.vxmesh.0.1 || vxmesh status --check'");
+    let has_only_old_edge = "vxmesh status | grep -A1 ^1.problem | grep running.vxmesh.0.1";
+    machine.run(&format!("eventually sh -c '{has_only_old_edge} || vxmesh status --check'"));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_package_is_installed_upgraded_removed_and_purged() {
     machine.run("pgrep -u vxmesh-edge vxmesh-edge");
 
     let said = machine.run("dpkg --no-triggers --remove vxmesh");
-    assert!(said.contains("2 attached container(s) lose their networks"), "{said}");
+    assert!(said.contains("2 attached container(s) will lose network access"), "{said}");
     machine.run("ip -n web link show eth0; not ip link show vxmesh0; not pgrep vxmesh");
     machine.run(&install);
     machine.run("say inside installed-again; vxmesh node ls | grep host-a");

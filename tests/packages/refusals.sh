@@ -16,14 +16,14 @@ refuses() {
 }
 
 echo 'colour = "blue"' >>$config
-refuses 'line .*: there is no key .colour'
+refuses 'line .*: unknown key .colour'
 sed -i '/colour/d' $config
 
 systemctl start vxmesh
 systemctl stop vxmesh
 cp /var/lib/vxmesh/state.redb /run/backup
 echo nonsense >/var/lib/vxmesh/state.redb
-refuses 'state.redb cannot be read .*: put a copy from a backup in its place'
+refuses 'state.redb cannot be read .*: restore it from a backup'
 cp /run/backup /var/lib/vxmesh/state.redb
 
 # Another program ends some time, so the daemon is started until then, but not all the time.
@@ -39,7 +39,7 @@ eventually was-started 1
 before=$(date +%s%N)
 eventually was-started 2
 test $(($(date +%s%N) - before)) -gt 1500000000
-grep 'vxmesh: cannot bind the control port at 192.0.2.1:7946' /run/vxmesh.log
+grep 'vxmesh: cannot bind the control port on 192.0.2.1:7946' /run/vxmesh.log
 kill $holder
 eventually systemctl is-active vxmesh
 vxmesh status
@@ -57,7 +57,7 @@ echo 'docker = "unix:///run/docker.sock"' >>$config
 touch /run/vxmesh/docker.sock
 systemctl restart vxmesh
 names-problem() { vxmesh status --format json | grep "$1"; }
-eventually names-problem "Docker's context vxmesh does not work: .* /run/vxmesh/docker.sock"
+eventually names-problem "the vxmesh Docker context does not work: .* /run/vxmesh/docker.sock"
 rm /run/vxmesh/docker.sock
 eventually test -S /run/vxmesh/docker.sock
 
@@ -68,5 +68,5 @@ make_dockers_socket
 printf '[Service]\nCapabilityBoundingSet=~CAP_CHOWN\n' >/run/systemd/system/vxmesh.service.d/less.conf
 systemctl daemon-reload
 systemctl start vxmesh
-eventually names-problem "only root can use Docker's context vxmesh: .* needs CAP_CHOWN"
+eventually names-problem "only root can use the vxmesh Docker context: .* give the daemon CAP_CHOWN"
 belongs-to /run/vxmesh/docker.sock 'root:root 660'

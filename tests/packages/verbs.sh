@@ -59,7 +59,7 @@ os.setuid(65534)
 os.execlp("sleep", "sleep", "60")' &
 eventually grep :2328 /proc/net/tcp
 vxmesh service update shop --publish-add 9000:80
-names-holder() { vxmesh status --format json | grep 'port 9000/tcp is closed on this host: sleep'; }
+names-holder() { vxmesh status --format json | grep 'port 9000/tcp is closed on this host: it is in use by sleep'; }
 eventually names-holder
 
 # A slow container: the kernel runs a long filter for each of its packet sockets.
@@ -84,11 +84,12 @@ belongs-to /run/vxmesh/docker.sock 'root:docker 660'
 # One process serves that socket in the unit's sandbox, also while the unit is stopped.
 context_process=$(pgrep --full '^vxmesh hold --listener')
 systemctl stop vxmesh
-curl --silent --max-time 30 --unix-socket /run/vxmesh/docker.sock http://docker/networks | grep 'vxmesh does not run'
+curl --silent --max-time 30 --unix-socket /run/vxmesh/docker.sock http://docker/networks |
+    grep 'vxmesh daemon, which is not running'
 systemctl start vxmesh
 test "$(pgrep --full '^vxmesh hold --listener')" = "$context_process"
 
 # A reload reaches the daemon.
 systemctl reload vxmesh
-has-reloaded() { vxmesh events --here --format json | grep 'log-level are applied'; }
+has-reloaded() { vxmesh events --here --format json | grep 'reloaded .* and log-level'; }
 eventually has-reloaded

@@ -126,7 +126,7 @@ mod long {
         pairs.iter_mut().for_each(talk);
         wait_until("status names the connections", || {
             let problem = lab.problem().unwrap_or_default();
-            problem.contains("vxmesh 0.1") && problem.contains("its 4 connections")
+            problem.contains("vxmesh 0.1") && problem.contains("its 4 external connections")
         });
         assert!(lab.problem().unwrap().contains(&format!("\"kill {old}\"")), "{:?}", lab.problem());
 
@@ -146,7 +146,7 @@ mod long {
         lab.upgrade(binary().as_ref());
         talk(&mut pair);
         wait_until("status names the setting", || {
-            let words = "may still use UDP_SEGMENT (switched off by --udp-gso off)";
+            let words = "may still use UDP_SEGMENT (disabled by --udp-gso off)";
             lab.problem().is_some_and(|problem| problem.contains(words))
         });
     }

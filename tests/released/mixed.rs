@@ -177,7 +177,7 @@ mod long {
         wait_until("the server's host tells of the old host's client", || {
             mixed.hosts[3].ok(&format!("flows --from {}", client.name())).contains(server.name())
         });
-        let why = format!("host {} runs vxmesh 0.1, which does not watch traffic", old.ns.name());
+        let why = format!("host {} runs vxmesh 0.1, which does not support traffic monitoring", old.ns.name());
         let top = new.try_line("top");
         assert!(top.ok() && top.out.contains(server.name()) && top.err.contains(&why), "{top:?}");
         for line in [format!("capture {}", client.name()), format!("explain {} db:1", client.name())] {

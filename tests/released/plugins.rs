@@ -95,7 +95,7 @@ fn a_request_that_the_daemon_does_not_know_names_both_versions(version: &str) {
     for error in later {
         let own = env!("CARGO_PKG_VERSION");
         let expected = format!(
-            "the daemon still runs vxmesh {version}.0, which does not know this request of vxmesh {own}: \
+            "the daemon still runs vxmesh {version}.0, which does not know this request from vxmesh {own}: \
              restart the daemon"
         );
         assert_eq!(error.to_string(), expected);

@@ -126,7 +126,8 @@ fn wait_level(hosts: &[Host; 3], released: &str) {
     if Release::of(released) < Release::WITH_PROBLEM_QUERY {
         wait_until(&format!("{older:?} are not checked"), || {
             let notes = support::problems::cluster_status(&hosts[0]).notes.concat();
-            older.iter().all(|name| notes.starts_with("not checked") && notes.contains(name))
+            let is_unchecked = notes.starts_with("hosts older than") && notes.contains("were not checked");
+            older.iter().all(|name| is_unchecked && notes.contains(name))
         });
     }
 }

@@ -28,7 +28,7 @@ pub(in crate::cli) trait Filterable {
 }
 
 fn check_one_of(key: &str, value: &str, values: &[&str]) -> anyhow::Result<()> {
-    ensure!(values.contains(&value), "there is no {key} {value:?}: use {}", values.join(", "));
+    ensure!(values.contains(&value), "unknown {key} {value:?}: use one of {}", values.join(", "));
     Ok(())
 }
 
@@ -44,7 +44,7 @@ pub(in crate::cli) fn apply<T: Filterable>(
 ) -> anyhow::Result<Vec<T>> {
     let keys = [&["name", "id"], T::FILTER_KEYS].concat();
     for (key, value) in conditions {
-        ensure!(keys.contains(&&**key), "there is no filter {key:?}: use {}", keys.join(", "));
+        ensure!(keys.contains(&&**key), "unknown filter {key:?}: use one of {}", keys.join(", "));
         T::check_value(key, value)?;
     }
 
@@ -100,8 +100,7 @@ fn is_meant(name: &str, id: &str, value: &str) -> bool {
 pub(in crate::cli) fn resolve_nodes(conditions: &mut [(String, String)], nodes: &[api::Node]) -> anyhow::Result<()> {
     for (_, value) in conditions.iter_mut().filter(|(key, value)| key == "node" && value != OWN_NODE) {
         let node = nodes.iter().find(|node| is_meant(&node.name, &node.id, value));
-        let node =
-            node.with_context(|| format!("there is no node {value:?}: `vxmesh node ls` shows those there are"))?;
+        let node = node.with_context(|| format!("there is no host {value:?}: `vxmesh node ls` lists the hosts"))?;
         *value = if node.this { OWN_NODE.to_owned() } else { node.name.clone() };
     }
     Ok(())
@@ -132,7 +131,10 @@ impl Filterable for api::Endpoint {
     }
 
     fn check_value(key: &str, value: &str) -> anyhow::Result<()> {
-        ensure!(key != "ip" || subnet(value).is_some(), "{value:?} is no address or subnet: write it as 10.1.0.0/24");
+        ensure!(
+            key != "ip" || subnet(value).is_some(),
+            "{value:?} is not an address or subnet: use a form such as 10.1.0.0/24"
+        );
         Ok(())
     }
 }

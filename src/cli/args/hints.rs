@@ -59,7 +59,7 @@ fn verb_tip(program: &Command, noun: &Command, word: &str) -> String {
     match &found[..] {
         [] if has_noun => {
             let names = Vec::from_iter(verbs.iter().map(|verb| verb.get_name()));
-            format!("'vxmesh {}' has {}", noun.get_name(), names.join(", "))
+            format!("the subcommands of 'vxmesh {}' are {}", noun.get_name(), names.join(", "))
         }
         [] => "'vxmesh --help' lists the commands".to_owned(),
         [one] => format!("did you mean {one}?"),

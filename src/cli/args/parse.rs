@@ -12,7 +12,8 @@ pub(in crate::cli) use crate::host::config::{address, host};
 
 /// `10.1.0.0/24`.
 pub(in crate::cli) fn subnet(text: &str) -> Result<IpNet, String> {
-    text.parse().map_err(|_| "not a subnet: write an address and a prefix length, 10.1.0.0/24 or fd00:1::/64".into())
+    text.parse()
+        .map_err(|_| "not a subnet: write an address and a prefix length, such as 10.1.0.0/24 or fd00:1::/64".into())
 }
 
 /// `10.0.0.0/8`.
@@ -36,7 +37,7 @@ pub(in crate::cli) const MAX_DRAIN_SECS: u32 = 86_400;
 pub(in crate::cli) fn drain(text: &str) -> Result<u32, String> {
     match parse_seconds(text)? {
         seconds @ ..=MAX_DRAIN_SECS => Ok(seconds),
-        _ => Err(format!("too long: give {MAX_DRAIN_SECS} seconds at most")),
+        _ => Err(format!("too long: the maximum is {MAX_DRAIN_SECS} seconds")),
     }
 }
 
@@ -52,7 +53,7 @@ pub(in crate::cli) fn user(text: &str) -> Result<u32, String> {
     }
     match User::from_name(text) {
         Ok(Some(user)) => Ok(user.uid.as_raw()),
-        _ => Err("not a user of this host: write a name from /etc/passwd, or a number".into()),
+        _ => Err("not a user on this host: use a name from /etc/passwd or a numeric id".into()),
     }
 }
 
@@ -66,7 +67,7 @@ pub(in crate::cli) fn vni(text: &str) -> Result<Vni, String> {
 pub(in crate::cli) fn key_value(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     if key.is_empty() {
-        return Err("no key: write KEY=VALUE".into());
+        return Err("the key is missing: write KEY=VALUE".into());
     }
     Ok((key.into(), value.into()))
 }
@@ -85,7 +86,7 @@ pub(in crate::cli) fn weight(text: &str) -> Result<(String, u16), String> {
 /// A name under /run/netns, or a [`path`].
 pub(in crate::cli) fn netns(text: &str) -> Result<String, String> {
     if text.is_empty() {
-        return Err("no name: write the name of a namespace, or a path with a slash".into());
+        return Err("the name is empty: give a namespace name, or a path that contains a slash".into());
     }
     if !text.contains('/') {
         return Ok(text.into());
@@ -97,7 +98,7 @@ pub(in crate::cli) fn netns(text: &str) -> Result<String, String> {
 pub(in crate::cli) fn path(text: &str) -> Result<String, String> {
     let path = std::path::absolute(text).map_err(|e| e.to_string())?;
     if path.starts_with("/proc/self") || path.starts_with("/proc/thread-self") {
-        return Err("/proc/self is the daemon itself there: write /proc/PID, or use --pid".into());
+        return Err("/proc/self would refer to the daemon's own process: use /proc/PID or --pid".into());
     }
     path.into_os_string().into_string().map_err(|_| "the path is not UTF-8".into())
 }

@@ -10,21 +10,19 @@ use crate::cli::output;
 /// The value's name in help texts.
 pub(in crate::cli) const PUBLISH_VALUE_NAME: &str = "[[ADDRESS:]PORT:]TARGET[/PROTOCOL]";
 /// The short help of the option.
-pub(in crate::cli) const PUBLISH_HELP: &str = "A port to open on every host, and the port in the \
-containers; repeat for more";
+pub(in crate::cli) const PUBLISH_HELP: &str = "Publish a container port on every host (repeatable)";
 /// All forms, for the long help.
-pub(in crate::cli) const PUBLISH_LONG_HELP: &str = "A port to open on every host, and the port in the \
-containers; repeat for more
+pub(in crate::cli) const PUBLISH_LONG_HELP: &str = "Publish a container port on every host (repeatable)
 
-Containers see each client's own address. Forms:
-  8080:80                 port 8080 of every host leads to port 80
+Containers see each client's real address. Forms:
+  8080:80                 forward port 8080 on every host to port 80
   80                      vxmesh chooses a port from 30000 to 32767
   53:53/udp               UDP instead of TCP
-  8000-8003:80-83         four ports; thousands are possible
-  192.0.2.1:8080:80       only at this address; the name of an interface works too
+  8000-8003:80-83         a port range, which may contain thousands of ports
+  192.0.2.1:8080:80       listen only on this address or interface
   mode=host,published=8080,target=80,protocol=tcp,bind=192.0.2.1
-                          Docker's long form; with mode=host only hosts open the port that
-                          have a container behind it, and clients reach that container";
+                          Docker's long form; with mode=host, the port is open only on hosts that
+                          run a backend, and traffic goes to the local backend";
 
 /// The ports of one `--publish` option. They stay a range until all are counted: a small file can name millions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,8 +118,8 @@ pub(in crate::cli) fn ports(text: &str) -> Result<PublishSpec, String> {
     let read = if text.contains('=') { long(text) } else { short(text) };
     read.ok_or_else(|| {
         format!(
-            "{text:?} is no port to publish: write TARGET, PORT:TARGET or ADDRESS:PORT:TARGET \
-             with numbers from 1 to 65535, and /udp if it is not tcp"
+            "{text:?} is not a valid port mapping: write TARGET, PORT:TARGET or ADDRESS:PORT:TARGET with ports from 1 \
+             to 65535, and add /udp for UDP"
         )
     })
 }
@@ -264,7 +262,7 @@ mod tests {
     #[test]
     fn ranges_are_counted_before_they_are_expanded() {
         let many = (0..100_000).map(|_| ports("1-65535:1-65535").unwrap()).collect();
-        assert!(PublishSpec::all(many).unwrap_err().to_string().contains("20000 is the most"));
+        assert!(PublishSpec::all(many).unwrap_err().to_string().contains("the maximum is 20000"));
     }
 
     #[test]

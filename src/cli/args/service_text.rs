@@ -27,7 +27,7 @@ pub(in crate::cli) fn health_of_parts<'a>(mut parts: impl Iterator<Item = &'a st
     let probe = parts
         .next()
         .and_then(probe)
-        .ok_or("not a health check: write tcp:PORT or http:PORT/PATH, then options after commas")?;
+        .ok_or("not a health check: write tcp:PORT or http:PORT/PATH, followed by any comma-separated options")?;
     let mut health = api::Health::new(probe);
     for part in parts {
         let value = match part.split_once('=') {
@@ -37,7 +37,7 @@ pub(in crate::cli) fn health_of_parts<'a>(mut parts: impl Iterator<Item = &'a st
             _ => None,
         };
         value.ok_or_else(|| {
-            format!("{part:?} is no option of a health check: write interval=5s, timeout=500ms or retries=3")
+            format!("{part:?} is not a valid health check option: write interval=5s, timeout=500ms or retries=3")
         })?;
     }
     Ok(health)

@@ -17,11 +17,13 @@ const APPLY_TIME_PER_OBJECT: Duration = Duration::from_secs(5);
 /// After so many, further mistakes mostly have one cause.
 const MAX_SHOWN_MISTAKES: usize = 20;
 
-/// Create and change networks, services and rules as a TOML file says
+/// Create and update networks, services and rules from a TOML file
 ///
-/// Checks the whole file first, and changes nothing if it has a mistake. A second run changes nothing either. What the
-/// file does not mention stays, unless --prune is given; a list that it has replaces the old list. Prints the
-/// difference. `vxmesh export` writes such a file.
+/// Validates the whole file first, and changes nothing if it contains an error. Prints the changes. Applying the same
+/// file again has no effect.
+///
+/// Objects that are not in the file are kept unless you pass --prune. However, a list in the file replaces the whole
+/// existing list. `vxmesh export` generates such a file.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -29,13 +31,13 @@ Examples:
   vxmesh apply -f networks.toml -f services.toml
   printf '[networks.web]\\n[services.shop]\\nnetworks = [\"web\"]\\n' | vxmesh apply -f -")]
 pub(in crate::cli) struct ApplyArgs {
-    /// The file, or - for stdin; repeat for more
+    /// The file to apply, or - for stdin (repeatable)
     #[arg(short, long, value_name = "FILE", required = true)]
     file: Vec<PathBuf>,
-    /// Check the file and show the difference, but change nothing
+    /// Validate the file and show the changes without applying them
     #[arg(long)]
     dry_run: bool,
-    /// Also remove what `vxmesh export` has and the file has not
+    /// Also remove anything in `vxmesh export` that the file omits
     #[arg(long)]
     prune: bool,
     #[command(flatten)]
@@ -52,8 +54,8 @@ impl ApplyArgs {
         }
         fail_on_mistakes(&files.mistakes)?;
         if files.manifest == Manifest::default() {
-            ensure!(!self.prune, "the file has only comments, so --prune would remove everything: check the file");
-            anstream::eprintln!("warning: the file has no networks, services or rules");
+            ensure!(!self.prune, "the file contains only comments, so --prune would remove everything: check the file");
+            anstream::eprintln!("warning: the file defines no networks, services or rules");
         }
 
         let mut request = ManifestRequest::default();
@@ -97,6 +99,6 @@ fn fail_on_mistakes(mistakes: &[String]) -> anyhow::Result<()> {
     }
     match mistakes.len() - shown.len() {
         0 => bail!("{last} (nothing was changed)"),
-        more => bail!("{last} (nothing was changed, and there are {more} more mistakes)"),
+        more => bail!("{last} (nothing was changed, and there are {more} more errors)"),
     }
 }

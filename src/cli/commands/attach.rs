@@ -18,9 +18,9 @@ use crate::host::config::destination;
 
 /// Attach a container or a virtual machine to a network
 ///
-/// Creates an interface inside the container's network namespace, with addresses, MAC, MTU and routes, or a TAP on the
-/// host for a virtual machine. Prints the new endpoint's id. The MAC is 02:42 and the last four bytes of the first
-/// address, as Docker's are, unless --mac is given.
+/// For a container, creates an interface in its network namespace and sets the addresses, MAC, MTU and routes. For a
+/// virtual machine, creates a TAP device on the host. Prints the new endpoint's id. As in Docker, the default MAC is
+/// 02:42 followed by the last four bytes of the first address.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -38,48 +38,47 @@ pub(in crate::cli) struct AttachArgs {
     network: String,
     #[command(flatten)]
     sandbox: SandboxArgs,
-    /// The endpoint's name [default: made from the namespace's, process's or TAP's]
+    /// The endpoint's name [default: derived from the namespace, process or TAP]
     #[arg(long)]
     name: Option<String>,
-    /// The interface's name inside the container [default: the first free one of eth0, eth1, …]
+    /// The interface name inside the container [default: the first unused ethN]
     #[arg(long)]
     ifname: Option<String>,
-    /// An address, at most one for each subnet [default: the lowest free one of each family]
+    /// A static address, at most one per subnet [default: the lowest free address of each family]
     #[arg(long, value_name = "IP", value_parser = parse::address)]
     ip: Vec<IpAddr>,
-    /// The interface's MAC
+    /// The interface's MAC address
     #[arg(long)]
     mac: Option<Mac>,
-    /// An additional DNS name; repeat for more
+    /// An additional DNS name (repeatable)
     #[arg(long, value_name = "NAME")]
     alias: Vec<String>,
-    /// The endpoint's service, which must be on the network
+    /// Add the endpoint to this service, which must be on the network
     ///
-    /// The endpoint takes the service's traffic at once, or after its first health check if the
-    /// service has one.
+    /// The endpoint receives traffic immediately, or after its first health check if the service has one.
     #[arg(long, value_name = "SERVICE")]
     service: Option<String>,
-    /// The endpoint's weight in the service's traffic; 0 means none [default: 1]
+    /// The endpoint's load-balancing weight; 0 means no traffic [default: 1]
     #[arg(long, value_name = "N", requires = "service")]
     weight: Option<u16>,
-    /// Let the container use this address or subnet besides its own; repeat for more
+    /// Let the container also use this address or subnet (repeatable)
     ///
-    /// For addresses that keepalived, Patroni or pacemaker move between containers: give the option to each of them. A
-    /// container with a subnet is a router: the network's gateway routes that subnet to it. 0.0.0.0/0 lets a container
-    /// send from any source address.
+    /// Use this for floating addresses that keepalived, Patroni or pacemaker move between containers. Pass the option
+    /// to each container. If you specify a subnet, the container acts as a router, and the network's gateway routes the
+    /// subnet to it. 0.0.0.0/0 allows any source address.
     #[arg(long, value_name = "CIDR", value_parser = destination)]
     allow_address: Vec<IpNet>,
     #[arg(long, short, value_name = PUBLISH_VALUE_NAME, value_parser = ports)]
     #[arg(help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
     publish: Vec<PublishSpec>,
-    /// Point this resolv.conf at the embedded DNS server, 127.0.0.11, until the detach [default:
+    /// The resolv.conf to point at the embedded DNS server (127.0.0.11) while attached [default:
     /// /etc/netns/NAME/resolv.conf for --netns NAME]
     #[arg(long, value_name = "PATH", value_parser = parse::path, conflicts_with = "tap")]
     resolv_conf: Option<String>,
-    /// Attach the container again after each restart, with the same name and addresses
+    /// Reattach the container after each restart, with the same name and addresses
     ///
-    /// For containers that no engine's plug-in attaches, such as those of systemd-nspawn, LXC and Incus.
-    /// `vxmesh detach` ends this, also while the container does not run.
+    /// Use this for runtimes without a plug-in, such as systemd-nspawn, LXC and Incus. `vxmesh detach` disables this,
+    /// even while the container is stopped.
     #[arg(long, conflicts_with = "tap")]
     follow: bool,
     /// The user who may open the TAP, for an unprivileged hypervisor [default: root]
@@ -87,29 +86,29 @@ pub(in crate::cli) struct AttachArgs {
     owner: Option<u32>,
     /// Create a multi-queue TAP, for a hypervisor that opens several queues, such as QEMU with queues=4
     ///
-    /// The hypervisor chooses how many. One with a single queue cannot open such a TAP.
+    /// The hypervisor chooses the number of queues. A single-queue hypervisor cannot open this TAP.
     #[arg(long, requires = "tap")]
     multi_queue: bool,
-    /// The address that is configured inside the VM, if it was restored from a snapshot
+    /// The address configured inside a VM restored from a snapshot
     #[arg(long, value_name = "IP", requires_all = ["tap", "guest_mac"])]
     guest_ip: Option<Ipv4Addr>,
-    /// The MAC that is configured inside that VM
+    /// The MAC configured inside a VM restored from a snapshot
     #[arg(long, value_name = "MAC", requires_all = ["tap", "guest_ip"])]
     guest_mac: Option<Mac>,
-    /// A label, by which rules name the container; repeat for more
+    /// A label that policy rules can match (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
     label: Vec<(String, String)>,
     #[command(flatten)]
     rules: RuleFlags,
     /// Limit the container's bandwidth in each direction, such as 50mbit
     ///
-    /// The units are those of tc: kbit, mbit and gbit count bits, and kbps, mbps and gbps count bytes.
+    /// Units are as in tc: kbit, mbit and gbit count bits; kbps, mbps and gbps count bytes.
     #[arg(long, value_name = "RATE")]
     rate: Option<RateArg>,
-    /// Limit what the container sends [default: --rate]
+    /// Limit the container's outgoing bandwidth [default: --rate]
     #[arg(long, value_name = "RATE")]
     rate_out: Option<RateArg>,
-    /// Limit what the container receives [default: --rate]
+    /// Limit the container's incoming bandwidth [default: --rate]
     #[arg(long, value_name = "RATE")]
     rate_in: Option<RateArg>,
     #[command(flatten)]
@@ -135,13 +134,13 @@ impl FromStr for RateArg {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct SandboxArgs {
-    /// Into a network namespace: a name under /run/netns, or a path
+    /// Attach this network namespace: a name under /run/netns, or a path
     #[arg(long, value_name = "NAME|PATH", value_parser = parse::netns)]
     netns: Option<String>,
-    /// Into the network namespace of a process
+    /// Attach this process's network namespace
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pid: Option<u32>,
-    /// Onto the host: a TAP of this name, for a hypervisor to open
+    /// Create this TAP on the host for a hypervisor to open
     #[arg(long, value_name = "IFNAME", conflicts_with = "ifname")]
     tap: Option<String>,
 }

@@ -15,10 +15,9 @@ use crate::lab::bench::{self, BenchOptions, plot};
 
 /// Benchmark vxmesh against the kernel's VXLAN, on this machine
 ///
-/// Builds hosts and containers out of network namespaces, as the demo does, and
-/// measures kernel VXLAN, vxmesh and others in turn, so that ratios hold also
-/// on a noisy machine. Nothing outside of the namespaces is touched, and
-/// nothing is left behind, also after Ctrl-C. All rows take some minutes.
+/// Simulates hosts and containers with network namespaces. Kernel VXLAN, vxmesh and the other setups are measured
+/// alternately, so the ratios stay valid on a noisy machine. Nothing outside the namespaces is touched or left behind,
+/// even after Ctrl-C. A full run takes several minutes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -26,25 +25,25 @@ Examples:
   sudo vxmesh bench --quick --row tcp-1 --row rr
   sudo vxmesh bench --format json --plot bench.svg > bench.json")]
 pub(in crate::cli) struct BenchArgs {
-    /// Measure only the rows whose id contains this; may be repeated
+    /// Run only the benchmark rows whose id contains this text (repeatable)
     #[arg(long = "row", value_name = "PATTERN")]
     rows: Vec<String>,
-    /// List the rows and measure nothing
+    /// List the benchmark rows without running them
     #[arg(long)]
     list: bool,
-    /// Measure each lane this often for each row [default: 5]
+    /// The number of rounds per row [default: 5]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
-    /// Measure for about this long each time [default: 1]
+    /// The approximate duration of each measurement [default: 1]
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     seconds: Option<Duration>,
-    /// Two short rounds: to see that it works, not how fast
+    /// Run two short rounds as a smoke test, not a measurement
     #[arg(long)]
     quick: bool,
-    /// Also measure the daemons of this other vxmesh binary, in turn with this one's
+    /// Also measure another vxmesh binary for comparison
     #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
-    /// Draw the ratios into an SVG file
+    /// Plot the ratios to an SVG file
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
     #[command(flatten)]
@@ -56,7 +55,7 @@ fn seconds(text: &str) -> Result<Duration, String> {
     let with_unit = humantime::parse_duration(text).map(|time| time.as_secs_f64());
     match with_unit.or_else(|_| text.parse()) {
         Ok(seconds) if range.contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
-        _ => Err("give seconds from 0.05 to 3600".into()),
+        _ => Err("expected a number of seconds from 0.05 to 3600".into()),
     }
 }
 
@@ -99,16 +98,16 @@ fn page(report: &BenchReport) -> String {
     let BenchReport { version, machine, date, rounds, seconds, .. } = report;
     let BenchMachine { cpu, cores, kernel } = machine;
     let mut page = wrapped("", &format!("vxmesh {version} on {cpu} ({cores} cores), Linux {kernel}, {date}"));
-    page += &format!("Medians of {rounds} rounds of {seconds} s, with the lowest and the highest value.\n");
+    page += &format!("Medians of {rounds} rounds of {seconds} s, with the lowest and highest values.\n");
     for row in &report.rows {
         page += "\n";
         page += &wrapped("", &format!("{}: {} [{}]", row.id, row.title, row.unit));
         page.extend(row.lanes.iter().map(lines));
         if let Some(ratio) = row.ratio_to_baseline {
-            page += &format!("  This binary has {:.2} times the baseline's value.\n", ratio.median);
+            page += &format!("  This binary's result is {:.2} times the baseline's.\n", ratio.median);
         }
         if row.verdict == Some(BenchVerdict::Noisy) {
-            page += "  The rounds differ much: is the machine busy?\n";
+            page += "  The results vary widely between rounds: is the machine busy?\n";
         }
     }
 
@@ -148,8 +147,8 @@ fn detail(name: &str, value: f64) -> String {
         "p50_ms" => format!("p50 {value:.1} ms"),
         "lost_percent" => format!("{value:.1} % lost"),
         "silence_ms" => format!("silent for {value:.0} ms"),
-        "attack_per_second" => format!("{value:.0} packets/s of attack"),
-        "stream_gbit_per_second" => format!("the stream has {value:.1} Gbit/s"),
+        "attack_per_second" => format!("under attack at {value:.0} packets/s"),
+        "stream_gbit_per_second" => format!("stream at {value:.1} Gbit/s"),
         "daemons_cpu_s_per_gb" => format!("daemons {value:.2} CPU s/GB"),
         "goodput_mbit_per_second" => format!("{value:.1} Mbit/s arrive"),
         "sender_cpu_percent" => format!("the sender uses {value:.1} %"),

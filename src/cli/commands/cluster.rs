@@ -20,8 +20,8 @@ use crate::host::os::text;
 
 /// Set up, join and leave a cluster
 ///
-/// The hosts of a cluster find each other, share their networks and never hand out an address
-/// twice. Every host is a cluster of one until it joins another cluster.
+/// Hosts in a cluster discover each other, share their networks and never allocate an address twice. Every host starts
+/// as a single-host cluster.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -34,24 +34,23 @@ pub(in crate::cli) enum ClusterCommand {
     Token(ClusterTokenArgs),
     /// Replace the key that protects control traffic
     ///
-    /// All nodes use the new key within a minute. Nothing is lost meanwhile, and the token stays as it
-    /// is.
+    /// All hosts switch to the new key within a minute. No traffic is lost, and the token is unchanged.
     #[command(after_help = "\
 Examples:
   vxmesh cluster rotate-key")]
     RotateKey(FormatArg),
     Join(ClusterJoinArgs),
-    /// Admit a public host by calling it
+    /// Add a public host by connecting to it
     ///
-    /// For clusters that a new host cannot call, because all members that answer are behind NAT. The host's daemon must
-    /// wait with the cluster's token: save what `vxmesh cluster token --quiet` prints in a file there, and name that
-    /// file with --token-file.
+    /// Use this when a new host cannot connect to the cluster because all running members are behind NAT. First, save
+    /// the output of `vxmesh cluster token --quiet` to a file on the new host, and pass that file to its daemon with
+    /// --token-file.
     #[command(after_help = "\
 Examples:
   vxmesh cluster invite 203.0.113.7
   vxmesh cluster invite server.example:7946")]
     Invite {
-        /// The name or address of the host that waits
+        /// The new host's name or address
         #[arg(value_name = "HOST[:PORT]", value_parser = parse::host)]
         host: String,
         #[command(flatten)]
@@ -59,34 +58,34 @@ Examples:
     },
     /// Leave the cluster
     ///
-    /// Another node takes over this host's ranges of addresses, subnets and VNIs. This host is then a
-    /// cluster of one again.
+    /// Another host takes over this host's address, subnet and VNI ranges. This host becomes a single-host cluster
+    /// again.
     #[command(after_help = "\
 Examples:
   vxmesh cluster leave
   vxmesh cluster leave --force")]
     Leave {
-        /// Leave also if no other node answers; the cluster has lost this host's ranges until `vxmesh
-        /// node rm` there
+        /// Leave even if no other host answers. This host's address ranges stay reserved until you run `vxmesh node rm`
+        /// on a member
         #[arg(short, long)]
         force: bool,
         #[command(flatten)]
         output: FormatArg,
     },
-    /// Recover from a lost quorum, by removing nodes that are gone for good
+    /// Restore quorum by removing hosts that are permanently gone
     ///
-    /// Up to seven nodes vote on removals, and more than half of them must agree. If half of the voters or
-    /// more are lost, `vxmesh node rm` cannot remove them. `vxmesh cluster recover` removes all nodes that do
-    /// not answer, but spares intermittent ones beside others. Networks, services and this host's endpoints stay.
+    /// Up to seven hosts vote on removals, and a majority must agree. `vxmesh node rm` therefore fails if half or more
+    /// of the voters are lost. This command removes all hosts that do not answer, without a vote. Intermittent hosts
+    /// are removed only if no regular host is down. Networks, services and this host's endpoints are kept.
     ///
-    /// Run the command on each node that is left, one after the other. Never run it while the other nodes are only
-    /// unreachable: both partitions would go on (split brain), and could allocate the same addresses. Removed nodes
-    /// that come back have to join again.
+    /// Run the command on each remaining host in turn. Never run it while the other hosts are merely unreachable: both
+    /// partitions would keep running (split brain) and could allocate the same addresses. Removed hosts that come back
+    /// must rejoin.
     #[command(after_help = "\
 Examples:
   vxmesh cluster recover")]
     Recover(FormatArg),
-    /// Show the cluster and its nodes in full, as JSON
+    /// Show details of the cluster and its hosts as JSON
     #[command(after_help = "\
 Examples:
   vxmesh cluster inspect
@@ -94,29 +93,29 @@ Examples:
     Inspect(InspectFormatArg),
 }
 
-/// Create a cluster whose first node is this host
+/// Create a cluster with this host as its first member
 ///
-/// Sets the default address pools for subnets, and prints the command by which other hosts join. On a host that waits
-/// for its configured cluster, the command sets up the cluster: run it on one host only.
+/// Sets the default address pools and prints the join command for other hosts. If hosts are configured to join a
+/// cluster that does not exist yet, run this command on exactly one of them to create it.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh cluster init
   vxmesh cluster init --default-addr-pool 10.32.0.0/12 --default-addr-pool-mask-length 26")]
 pub(in crate::cli) struct ClusterInitArgs {
-    /// Take subnets from this pool for networks without --subnet; repeat for more [default: 10.0.0.0/8]
+    /// The address pool for networks created without --subnet (repeatable) [default: 10.0.0.0/8]
     #[arg(long, value_name = "CIDR", value_parser = parse::pool)]
     default_addr_pool: Vec<Ipv4Net>,
-    /// The prefix length of such subnets [default: 24]
+    /// The prefix length of subnets from the pool [default: 24]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=30))]
     default_addr_pool_mask_length: Option<u8>,
     #[command(flatten)]
     output: FormatArg,
 }
 
-/// Print the token, and the command by which other hosts join
+/// Print the token and the join command for other hosts
 ///
-/// Anybody with the token can join: keep it secret.
+/// Anyone with the token can join, so keep it secret.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -125,13 +124,13 @@ Examples:
   vxmesh cluster token --rotate
   vxmesh cluster token --new | install -m 600 /dev/stdin /etc/vxmesh/token")]
 pub(in crate::cli) struct ClusterTokenArgs {
-    /// Print a token for a new cluster, for the token files of its hosts; needs no daemon
+    /// Generate a token for a new cluster, for use with --token-file; needs no daemon
     #[arg(long, conflicts_with = "rotate")]
     new: bool,
-    /// Make a new token; the old one no longer works
+    /// Replace the token; the old one stops working
     #[arg(long)]
     rotate: bool,
-    /// Print the token only
+    /// Print only the token
     #[arg(short, long)]
     quiet: bool,
     #[command(flatten)]
@@ -140,9 +139,9 @@ pub(in crate::cli) struct ClusterTokenArgs {
 
 /// Join a cluster
 ///
-/// The host joins through the first member that answers. `vxmesh cluster token` on a member prints the whole command. A
-/// host that is a member already stays one, and learns the others' new addresses. Names are kept, and looked up again
-/// while no public member answers.
+/// Joins through the first member that answers. Run `vxmesh cluster token` on a member to get the full command. If this
+/// host is already a member, the command only updates the other hosts' addresses. Hostnames are saved, and are resolved
+/// again whenever no public member answers.
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -150,10 +149,10 @@ Examples:
   VXMESH_TOKEN=\"$(cat token)\" vxmesh cluster join host-a host-b:7946
   vxmesh cluster join --token - '[fd00::1]:7946' < token")]
 pub(in crate::cli) struct ClusterJoinArgs {
-    /// The cluster's token; - reads it from stdin, so that no process list shows it
+    /// The cluster's token; - reads it from stdin, keeping it out of process lists
     #[arg(long, env = "VXMESH_TOKEN", hide_env_values = true)]
     token: String,
-    /// Names or addresses of members
+    /// Names or addresses of cluster members
     #[arg(required = true, value_name = "HOST[:PORT]", value_parser = parse::host)]
     hosts: Vec<String>,
     #[command(flatten)]
@@ -195,8 +194,8 @@ impl ClusterInitArgs {
         let token: api::Token =
             client.get(&path(&["cluster", "token"])).context("the cluster is set up, but its token cannot be shown")?;
         output::print(&format!(
-            "Cluster {} is set up, and this host is its first node. Subnets that nobody chooses \
-             are /{} of {}.\n\n{}",
+            "Cluster {} is set up, with this host as its first member. Networks without --subnet get a /{} from \
+             {}.\n\n{}",
             cluster.id,
             cluster.default_addr_pool_mask_length,
             output::list(&cluster.default_addr_pool),
@@ -210,20 +209,20 @@ fn invitation(token: &api::Token) -> String {
     // A hidden host's control port is a random one. Some sites use 240.0.0.0/4 for real, with the usual ports.
     if is_in_name_range(token.address.ip()) && token.address.port() >= FIRST_HIDDEN_PORT {
         return format!(
-            "All members are behind NAT, so nobody can join this host. To add a public host, save this token in a file \
-             there, and restart its daemon with --token-file:\n\n    {}\n\nThen run here:\n\n    vxmesh cluster invite \
-             HOST\n",
+            "All members are behind NAT, so a new host cannot connect to this one. To add a public host, save this \
+             token to a file on that host and restart its daemon with --token-file:\n\n    {}\n\nThen run \
+             here:\n\n    vxmesh cluster invite HOST\n",
             token.token
         );
     }
     let command = format!("vxmesh cluster join --token - {}", for_shell(token.address));
-    format!("To add a host to this cluster, run there:\n\n{}", with_token(&command, token))
+    format!("To add a host to this cluster, run this on the new host:\n\n{}", with_token(&command, token))
 }
 
 /// A command that reads the token from stdin, and the token. In the command itself, other users would see the
 /// token in the process list, and the shell would keep it.
 pub(super) fn with_token(command: &str, token: &api::Token) -> String {
-    format!("    {command}\n\nThe command asks for the token. Paste this one:\n\n    {}\n", token.token)
+    format!("    {command}\n\nWhen the command asks for the token, paste this:\n\n    {}\n", token.token)
 }
 
 /// An address as it stands in a command. Shells take the brackets of an IPv6 address for a glob.
@@ -262,14 +261,14 @@ fn new_token() -> anyhow::Result<String> {
 fn rotate_key(client: &Client, output: &FormatArg) -> anyhow::Result<()> {
     let cluster: api::Cluster = client.ask(&path(&["cluster", "key", "rotate"]))?;
     let key = cluster.next_key.unwrap_or(cluster.key);
-    let sentence = format!("Key {key} will protect control traffic as soon as all nodes have it.");
+    let sentence = format!("Key {key} will protect control traffic as soon as all hosts have it.");
     output.line(&cluster, &sentence)
 }
 
 impl ClusterJoinArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let token = token(self.token)?;
-        let what = format!("Joining by {}", self.hosts.join(", "));
+        let what = format!("Joining through {}", self.hosts.join(", "));
         let request = api::ClusterJoin { token, hosts: self.hosts };
         let joined: api::Joined = output::with_progress(&what, || client.post(&path(&["cluster", "join"]), &request))?;
         for warning in &joined.warnings {
@@ -278,7 +277,7 @@ impl ClusterJoinArgs {
 
         let id = &joined.cluster.id;
         let nodes = joined.cluster.nodes.len();
-        let sentence = format!("This host is in cluster {id} now, one of {nodes} nodes.");
+        let sentence = format!("This host is now in cluster {id}, which has {nodes} hosts.");
         self.output.line(&joined, &sentence)
     }
 }
@@ -293,7 +292,7 @@ fn invite(client: &Client, host: String, output: &FormatArg) -> anyhow::Result<(
 
     let id = &joined.cluster.id;
     let nodes = joined.cluster.nodes.len();
-    output.line(&joined, &format!("{} is in cluster {id} now, one of {nodes} nodes.", request.host))
+    output.line(&joined, &format!("{} is now in cluster {id}, which has {nodes} hosts.", request.host))
 }
 
 /// The token that an option gives, or stdin if the option is `-`.
@@ -317,7 +316,7 @@ fn read_token(stream: impl BufRead, typed: bool) -> anyhow::Result<String> {
     let mut read = Vec::new();
     loop {
         let count = stream.read_until(b'\n', &mut read).context("cannot read the token from stdin")?;
-        let text = text::decode(&read).map_err(|why| anyhow!("the token on stdin: {why}"))?;
+        let text = text::decode(&read).map_err(|why| anyhow!("cannot read the token from stdin: {why}"))?;
         match Secret::parse(&text) {
             Ok(token) => return Ok(token.reveal().to_string()),
             // The token may follow.
@@ -325,7 +324,7 @@ fn read_token(stream: impl BufRead, typed: bool) -> anyhow::Result<String> {
             Err(_) => {
                 ensure!(
                     !text.trim().is_empty(),
-                    "there is no token on stdin: pipe in what \"vxmesh cluster token -q\" prints on a member"
+                    "there is no token on stdin: pipe in the output of \"vxmesh cluster token -q\" from a member"
                 );
                 return Ok(text.trim().into());
             }
@@ -344,11 +343,12 @@ fn recover(client: &Client, output: &FormatArg) -> anyhow::Result<()> {
     let lost: Vec<String> =
         output::with_progress("Recovering the cluster", || client.ask(&path(&["cluster", "recover"])))?;
     if lost.is_empty() {
-        return output.show(&lost, "This host goes on as its node. The intermittent nodes stay members.\n");
+        return output
+            .show(&lost, "This host keeps its identity in the cluster. The intermittent hosts remain members.\n");
     }
 
     let text = format!(
-        "The cluster goes on without {}. Run `vxmesh cluster recover` on the other nodes that are left, too. {}\n",
+        "The cluster continues without {}. Run `vxmesh cluster recover` on the other remaining hosts too. {}\n",
         output::escape_control(&lost.join(", ")),
         node::ROTATE_TOKEN_HINT
     );
@@ -369,7 +369,7 @@ fn summary(c: &api::Cluster, nodes: &[api::NodeDetails]) -> String {
     let rows = vec![
         row(["ID", &c.id]),
         row(["DEFAULT POOLS", &output::list(&c.default_addr_pool)]),
-        row(["SUBNETS OF THEM", &format!("/{}", c.default_addr_pool_mask_length)]),
+        row(["SUBNET SIZE", &format!("/{}", c.default_addr_pool_mask_length)]),
         row(["KEY", &c.key.to_string()]),
         row(["LEVEL", &c.level]),
     ];

@@ -14,8 +14,8 @@ use crate::client::Client;
 
 /// Connect a network namespace to a network
 ///
-/// The same as `vxmesh attach NETWORK --netns NAME`, which has more options. Containers of Docker
-/// and Podman are connected by their engine's own `network connect`. Prints the new endpoint's id.
+/// Equivalent to `vxmesh attach NETWORK --netns NAME`, which has more options. For Docker and Podman containers, use
+/// the engine's own `network connect`. Prints the new endpoint's id.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -24,16 +24,16 @@ Examples:
 pub(in crate::cli) struct NetworkConnectArgs {
     #[command(flatten)]
     target: NetworkAndNetns,
-    /// An address, at most one for each subnet [default: the lowest free one of each family]
+    /// A static address, at most one per subnet [default: the lowest free address of each family]
     #[arg(long, value_name = "IP", value_parser = parse::address)]
     ip: Vec<IpAddr>,
-    /// An IPv6 address; --ip takes these too
+    /// An IPv6 address; --ip also accepts IPv6
     #[arg(long, value_name = "IP")]
     ip6: Option<Ipv6Addr>,
-    /// An additional DNS name; repeat for more
+    /// An additional DNS name (repeatable)
     #[arg(long, value_name = "NAME")]
     alias: Vec<String>,
-    /// The interface's name inside [default: the first free one of eth0, eth1, …]
+    /// The interface name inside the namespace [default: the first unused ethN]
     #[arg(long)]
     ifname: Option<String>,
     #[command(flatten)]
@@ -42,7 +42,7 @@ pub(in crate::cli) struct NetworkConnectArgs {
 
 /// Disconnect a network namespace from a network
 ///
-/// The same as `vxmesh detach --network NETWORK --netns NAME`.
+/// Equivalent to `vxmesh detach --network NETWORK --netns NAME`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -50,7 +50,7 @@ Examples:
 pub(in crate::cli) struct NetworkDisconnectArgs {
     #[command(flatten)]
     target: NetworkAndNetns,
-    /// Do not wait for the running connections of a service's backend
+    /// Do not wait for a service backend's open connections to finish
     #[arg(short, long)]
     force: bool,
     #[command(flatten)]

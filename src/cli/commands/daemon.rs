@@ -20,13 +20,13 @@ use crate::host::config::user_dirs::{UserDirs, default_config, is_plain_user};
 use crate::host::config::{DEFAULT_DOCKER, DaemonOptions, DaemonSettings, LogFormat};
 use crate::host::privsep::podman_userns::PodmanNamespaces;
 
-/// Run the daemon of this host
+/// Run the daemon on this host
 ///
-/// Stays in the foreground and logs to stderr; SIGTERM and SIGINT stop it. The containers keep their interfaces, and
-/// the next start restores them. Options override the configuration file. SIGHUP reads the file again, applies
-/// allow-egress, allow-privileged-ports, uplink, dns and log-level, and reopens the flow log.
+/// Runs in the foreground and logs to stderr until it receives SIGTERM or SIGINT. Containers keep their interfaces when
+/// the daemon stops, and are reconnected when it starts again. Options override the configuration file. SIGHUP reloads
+/// allow-egress, allow-privileged-ports, uplink, dns and log-level from the file, and reopens the flow log.
 ///
-/// Without root, the daemon serves your Podman's containers, and reads ~/.config/vxmesh/vxmesh.toml.
+/// Without root, the daemon serves your Podman containers and reads ~/.config/vxmesh/vxmesh.toml.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -44,7 +44,7 @@ pub(in crate::cli) struct DaemonArgs {
     #[allow(rustdoc::broken_intra_doc_links)]
     // the comment is the help, with the default in brackets
     config: Option<PathBuf>,
-    /// Become this user unless --user or the configuration names one; the unit of the deb and the rpm gives it
+    /// The default for --user; set by the deb and rpm packages
     #[arg(long, value_name = "NAME")]
     default_user: Option<String>,
     /// Serve one command of `vxmesh run`
@@ -184,7 +184,7 @@ impl ConfigSources {
         let Some(user) = &self.user else { return Ok(settings) };
         if settings.docker.is_some() {
             let command = if root_unit().is_some() { "vxmesh install docker" } else { "vxmesh daemon --docker" };
-            return Err(Error::invalid(format!("Docker needs a daemon with root: run `sudo {command}`")));
+            return Err(Error::invalid(format!("Docker needs the vxmesh daemon to run as root: run `sudo {command}`")));
         }
         Ok(settings.over(user.settings()))
     }
@@ -193,7 +193,7 @@ impl ConfigSources {
         // A pipe would be empty now, and reset all settings.
         if let Some(file) = self.file().filter(|file| is_special_file(file)) {
             return Err(Error::invalid(format!(
-                "{} is no regular file, and cannot be read again: restart the daemon",
+                "cannot reload {} because it is not a regular file: restart the daemon",
                 file.display()
             )));
         }
@@ -209,8 +209,8 @@ impl ConfigSources {
         if let Some(default) = default_file().filter(|default| self.file().as_ref() != Some(default)) {
             let default = default.display();
             tracing::info!(
-                "{default} is not read, because --config, --data-dir or --socket is given: \
-                 to read it, give --config {default}"
+                "{default} is not read when --config, --data-dir or --socket is given: pass --config {default} to \
+                 read it"
             );
         }
     }

@@ -4,12 +4,11 @@ use clap::{ArgAction, Args};
 
 use crate::lab::demo::{self, DemoDetail};
 
-/// Show what vxmesh does, on this machine, in half a minute
+/// Run a 30-second demo on this machine
 ///
-/// Runs a small shop: three hosts with a real daemon each and twelve containers, all of them
-/// network namespaces without a name: nothing outside of them is touched, and
-/// nothing is left behind, also after Ctrl-C. Needs root, or user namespaces
-/// and a /dev/net/tun that this user may open.
+/// Runs a small web shop on three hosts with real daemons and twelve containers, all in anonymous network namespaces.
+/// Nothing outside them is touched or left behind, even after Ctrl-C. Requires either root, or user namespaces and
+/// access to /dev/net/tun.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -17,10 +16,10 @@ Examples:
   sudo vxmesh demo --keep
   sudo vxmesh demo --verbose")]
 pub(in crate::cli) struct DemoArgs {
-    /// Leave the lab up with steady traffic until Ctrl-C, and print the command that opens its web UI
+    /// Keep the demo running until Ctrl-C, with traffic to watch in the web UI
     #[arg(long)]
     keep: bool,
-    /// Show every command and check; repeat to log to stderr too
+    /// Show every command and check; repeat to also log to stderr
     #[arg(short, long, action = ArgAction::Count)]
     verbose: u8,
 }

@@ -16,11 +16,11 @@ const DETACH_REQUEST_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// Detach endpoints from their networks
 ///
-/// Removes the interface from the container and releases its addresses. The endpoint can be on any host of the cluster
-/// that answers. A container that has one name on several networks is detached from all of them.
+/// Removes the interface from the container and releases its addresses. The endpoint can be on any reachable host. A
+/// container with the same name on several networks is detached from all of them.
 ///
-/// A backend of a service is drained first: no host gives it new flows, and running flows may
-/// end, for as long as --drain or the service allows. The remaining flows are then reset.
+/// A service backend is drained first: it gets no new connections. Connections still open after the timeout (--drain,
+/// or the service's setting) are reset.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -35,7 +35,7 @@ pub(in crate::cli) struct DetachArgs {
     endpoints: Vec<String>,
     #[command(flatten)]
     several: EndpointSelectorArgs,
-    /// For how many seconds running flows to a backend may go on [default: the service's]
+    /// Seconds to wait for a backend's open connections [default: the service's setting]
     #[arg(long, value_name = "SECONDS", value_parser = parse::drain)]
     drain: Option<u32>,
     #[command(flatten)]
@@ -45,13 +45,13 @@ pub(in crate::cli) struct DetachArgs {
 /// Options that choose local endpoints.
 #[derive(Debug, Args)]
 struct EndpointSelectorArgs {
-    /// All endpoints of this host
+    /// Detach all endpoints on this host
     #[arg(long, conflicts_with = "endpoints")]
     all: bool,
-    /// This host's endpoints on this network
+    /// Detach this host's endpoints on this network
     #[arg(long, conflicts_with = "endpoints")]
     network: Option<String>,
-    /// The endpoints in this network namespace; with --network, those on that network
+    /// Detach the endpoints in this network namespace; can be combined with --network
     #[arg(long, value_name = "NAME|PATH", value_parser = parse::netns, conflicts_with = "endpoints")]
     netns: Option<String>,
 }

@@ -29,13 +29,14 @@ const REQUIRED_KERNEL_PARTS: [KernelPart; 2] = [KernelPart::Namespaces, KernelPa
 /// How long a daemon may take to report its ports.
 const DOCTOR_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Show whether vxmesh works here, what this kernel lacks, and who has the daemon's ports
+/// Check whether vxmesh can run here: kernel features, ports and configuration
 ///
-/// Probes each kernel feature that container networks use, and lists features of vxmesh and of the installed Docker,
-/// Podman or Kubernetes that fail, and the slower fallbacks that vxmesh uses on this kernel. Also reads the
-/// configuration file, as the daemon's next start would without options. Needs no daemon.
-/// Without root, most answers stay open, and the verdict is about a daemon for your Podman. The kernel may load
-/// modules, and Podman may set up its storage; nothing else changes.
+/// Probes the kernel features that container networks use. Reports what would fail in vxmesh, Docker, Podman or
+/// Kubernetes, and where vxmesh uses a slower fallback. Also shows which processes use the daemon's ports, and
+/// validates the configuration file (but not the daemon's command-line options).
+///
+/// No daemon is required. Without root, most checks are inconclusive, and the result applies to rootless Podman. The
+/// checks change nothing, except that the kernel may load modules and Podman may initialize its storage.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -43,7 +44,7 @@ Examples:
   vxmesh doctor --check && systemctl restart vxmesh
   vxmesh doctor --format json | jq -r '.failures[].feature'")]
 pub(in crate::cli) struct DoctorArgs {
-    /// The daemon's configuration file [default: that of the running daemon, or /etc/vxmesh/vxmesh.toml; without root,
+    /// The daemon's configuration file [default: the running daemon's, or /etc/vxmesh/vxmesh.toml; without root,
     /// ~/.config/vxmesh/vxmesh.toml]
     #[arg(long, value_name = "FILE")]
     #[allow(rustdoc::broken_intra_doc_links)] // the comment is the help, with the default in brackets
@@ -80,8 +81,8 @@ impl DoctorArgs {
         self.output.show(&report, &page(&report))?;
 
         match report.works {
-            Some(false) if self.check => bail!("there is something to do: {}", report.obstacles.join("; ")),
-            None if self.check => bail!("only root can find out whether vxmesh works here: run the command as root"),
+            Some(false) if self.check => bail!("this host needs attention: {}", report.obstacles.join("; ")),
+            None if self.check => bail!("checking whether vxmesh works here requires root: run the command as root"),
             _ => Ok(()),
         }
     }
@@ -213,7 +214,7 @@ fn certain_conflicts(ports: &mut [PortFinding], is_daemon_running: bool, is_daem
         } else if is_daemon_running {
             port.ours = true;
         } else if is_daemon_hidden || port.needs_privilege() {
-            port.why = Some("only root can find out".to_owned());
+            port.why = Some("only root can check this".to_owned());
         } else {
             conflicts.push(port.clone());
         }
@@ -246,14 +247,15 @@ fn obstacles(kernel: &[KernelFinding], ports: &[PortFinding]) -> Vec<String> {
     for finding in kernel {
         if REQUIRED_KERNEL_PARTS.contains(&finding.part) && finding.works == Some(false) {
             let why = finding.why.as_deref().unwrap_or_default();
-            obstacles.push(format!("the kernel has no {} for this host: {why}", name(finding.part)));
+            obstacles.push(format!("the kernel does not provide {} on this host: {why}", name(finding.part)));
         }
     }
 
     for port in ports.iter().filter(|port| is_taken(port)) {
         let option = if port.purpose == "containers" { "--data-port" } else { "--gossip-port" };
         let why = port.why.as_deref().unwrap_or_default();
-        obstacles.push(format!("port {}/{} is taken: {why}; give {option} another", port.port, port.protocol));
+        obstacles
+            .push(format!("port {}/{} is taken: {why}; choose another port with {option}", port.port, port.protocol));
     }
     obstacles
 }
@@ -276,7 +278,7 @@ fn page(report: &DoctorReport) -> String {
     parts.extend(report.firewall.iter().map(|note| format!("{}\n", output::escape_control(note))));
     if let Some(limits) = report.rootless.as_ref().filter(|limits| !limits.is_empty()) {
         let lines = limits.iter().map(|limit| format!("  {}\n", output::escape_control(limit)));
-        parts.push(format!("Limits without root, and how root lifts them:\n{}", lines.collect::<String>()));
+        parts.push(format!("Rootless limitations, and how root can remove them:\n{}", lines.collect::<String>()));
     }
     if report.unoptimized {
         parts.push(format!("{UNOPTIMIZED_NOTE}\n"));
@@ -306,7 +308,7 @@ fn kernel(findings: &[KernelFinding]) -> String {
 
 fn failures(failures: &[BrokenEngineFeature]) -> String {
     if failures.is_empty() {
-        return "No feature of an installed container engine is known to fail here.\n".to_owned();
+        return "No known failures affect the container engines installed here.\n".to_owned();
     }
 
     let rows = failures.iter().map(|failure| {
@@ -326,14 +328,14 @@ fn fallbacks(fallbacks: &[FallbackFinding]) -> Option<String> {
     }
     let rows = fallbacks.iter().map(|fallback| row([fallback.feature, fallback.since, fallback.instead]));
     let table = output::table(&["NOT USED", "SINCE LINUX", "FALLBACK"], rows);
-    Some(table + "Missing, refused or switched off: `--format json` says which.\n")
+    Some(table + "These features are unavailable; `--format json` shows why.\n")
 }
 
 fn ports(ports: &[PortFinding]) -> String {
     let rows = ports.iter().map(|port| {
         let state = match port {
             PortFinding { free: true, .. } => "free".to_owned(),
-            PortFinding { ours: true, .. } => "the daemon has it".to_owned(),
+            PortFinding { ours: true, .. } => "used by the daemon".to_owned(),
             _ => output::highlight(reason(&port.why)),
         };
         vec![format!("{}/{}", port.port, port.protocol), port.purpose.to_owned(), state]
@@ -422,7 +424,7 @@ mod tests {
         good.works = works(&good);
         assert!(plain(&good).starts_with("vxmesh works here\n\n"));
         let bad = plain(&report(&[KernelPart::Tun], &[Engine::Vxmesh]));
-        assert!(bad.starts_with("vxmesh does not work here\n  the kernel has no tun"), "{bad}");
+        assert!(bad.starts_with("vxmesh does not work here\n  the kernel does not provide tun"), "{bad}");
         good.kernel[1].works = None;
         good.works = works(&good);
         assert!(plain(&good).starts_with("vxmesh may work here: run the command as root"));
@@ -433,7 +435,7 @@ mod tests {
         let page = plain(&report(&[KernelPart::IpVs], &[Engine::Vxmesh, Engine::Docker]));
         let expected = "\
 vxmesh does not work here
-  port 4790/udp is taken: a-long-program- (process 4194304) has it; give --data-port another
+  port 4790/udp is taken: a-long-program- (process 4194304) has it; choose another port with --data-port
 
 KERNEL       WORKS   WHY NOT
 namespaces   yes     -
@@ -492,6 +494,6 @@ PORT       FOR          STATE
     #[test]
     fn a_kernel_with_everything_has_no_table_of_failures() {
         let page = page(&report(&[], &[Engine::Vxmesh, Engine::Docker]));
-        assert!(page.contains("\nNo feature of an installed container engine is known to fail here.\n"));
+        assert!(page.contains("\nNo known failures affect the container engines installed here.\n"));
     }
 }

@@ -8,7 +8,7 @@ use crate::cli::args::{parse, ports};
 use crate::cli::output::{self, row};
 use crate::client::{Client, encode, path};
 
-/// List and show endpoints
+/// List and inspect endpoints
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -17,7 +17,7 @@ Examples:
 pub(in crate::cli) enum EndpointCommand {
     #[command(alias = "list")]
     Ls(EndpointLsArgs),
-    /// Show endpoints in full, as a JSON array
+    /// Show endpoint details as a JSON array
     #[command(after_help = "\
 Examples:
   vxmesh endpoint inspect box1
@@ -31,9 +31,9 @@ Examples:
     },
 }
 
-/// List the endpoints of all hosts
+/// List endpoints on all hosts
 ///
-/// PORTS has those of `attach --publish`, if there are any. `vxmesh service ls` has those of services.
+/// PORTS shows ports published with `attach --publish`. For service ports, see `vxmesh service ls`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -43,16 +43,16 @@ Examples:
   vxmesh endpoint ls --filter node=host-b --filter service=shop
   vxmesh endpoint ls --network web --format json")]
 pub(in crate::cli) struct EndpointLsArgs {
-    /// List this network's endpoints only
+    /// List only endpoints on this network
     #[arg(long)]
     network: Option<String>,
-    /// List endpoints in this network namespace only
+    /// List only endpoints in this network namespace
     #[arg(long, value_name = "NAME|PATH", value_parser = parse::netns)]
     netns: Option<String>,
-    /// List this host's endpoints only
+    /// List only this host's endpoints
     #[arg(long)]
     here: bool,
-    /// List also endpoints on hosts that do not answer
+    /// Include endpoints on hosts that do not answer
     #[arg(short, long, conflicts_with = "here")]
     all: bool,
     #[command(flatten)]

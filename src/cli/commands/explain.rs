@@ -7,11 +7,11 @@ use crate::api::{self, Destination, Explanation, StepResult};
 use crate::cli::output::{self, FormatArg};
 use crate::client::{Client, path};
 
-/// Show each step from a container to a destination, up to the first that fails
+/// Trace a connection from a container and show where it fails
 ///
-/// Does what a program in the container does: looks the name up by the container's resolv.conf, and calls each address,
-/// and each backend of a service. A TCP connection is closed at once; UDP sends an empty datagram. The hosts watch
-/// where the packets stop. Exits with status 1 if something is wrong, and says what to do.
+/// Acts like a program in the container: resolves the name using the container's resolv.conf, then connects to each
+/// address and each service backend. TCP connections are closed immediately, and UDP probes are empty datagrams. On
+/// failure, shows where the packets stop, suggests a fix and exits with status 1.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -20,13 +20,13 @@ Examples:
   vxmesh explain web example.com:443 --format json
   vxmesh explain --from-outside :8080")]
 pub(in crate::cli) struct ExplainArgs {
-    /// The container, on any host: name, id or unique id prefix; a service stands for one of its backends
+    /// A container on any host (name, id or unique id prefix); for a service, one backend is chosen
     #[arg(value_name = "ENDPOINT", required_unless_present = "from_outside")]
     from: Option<String>,
-    /// The destination: a name or an address, and a port; or a URL
+    /// The destination: a name or address with a port, or a URL
     #[arg(value_name = "HOST[:PORT[/udp]]", required_unless_present = "from_outside")]
     to: Option<Destination>,
-    /// Instead, call a published port of each host from another host; or of the host that is named
+    /// Test a published port from another host; without HOST, every host is tested
     #[arg(long, value_name = "[HOST]:PORT[/udp]", value_parser = published_port, conflicts_with_all = ["from", "to"])]
     from_outside: Option<api::ExplainIngress>,
     #[command(flatten)]
@@ -40,7 +40,7 @@ impl ExplainArgs {
             (None, Some(from), Some(to)) => {
                 client.post(&path(&["explain"]), &api::Explain { from, to: to.to_string() })
             }
-            _ => bail!("name a container and a destination, or a published port with --from-outside"),
+            _ => bail!("specify a container and a destination, or a published port with --from-outside"),
         })?;
 
         let table = output::table(&["STEP", "NODE", "RESULT", "FOUND"], answer.steps.iter().map(row));

@@ -9,8 +9,8 @@ use crate::client::{Client, path};
 
 /// Print the cluster's networks, services and rules as a TOML file for `vxmesh apply`
 ///
-/// The file has no keys, tokens or ids, so it fits another cluster too. It leaves out containers with their own rules,
-/// foreign VTEPs, and the networks and services of Docker's Swarm.
+/// The file contains no keys, tokens or ids, so it also works on another cluster. It omits containers and their rules,
+/// foreign VTEPs, and Docker Swarm's networks and services.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

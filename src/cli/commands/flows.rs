@@ -17,13 +17,15 @@ use crate::client::{Client, path};
 /// Poll interval of `--follow`.
 const FLOWS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Show the open and the latest connections of all hosts, or DNS queries
+/// Show open and recent connections or DNS queries on all hosts
 ///
-/// TIME is the start, in UTC. SENT and RECV are the client's payload bytes, and PKTS counts both directions.
-/// `shop:80>shop-2` is a service and the backend that it has chosen. A server outside has the name that the container
-/// has asked for. VERDICT is `connecting`, `open`, `no-reply`, `closed` or `reset` if packets pass, `refused` or
-/// `unanswered` if the destination does not accept the connection, and `dropped` with a reason if vxmesh stops it. JSON
-/// has one connection a line.
+/// TIME is the start time in UTC. SENT and RECV are the client's payload bytes, and PKTS counts both directions.
+/// `shop:80>shop-2` shows a service and the chosen backend. External servers are shown by the name that the container
+/// looked up.
+///
+/// VERDICT is `connecting`, `open`, `no-reply`, `closed` or `reset` if packets are forwarded. It is `refused` or
+/// `unanswered` if the destination does not accept the connection, and `dropped`, with a reason, if vxmesh blocks the
+/// connection. JSON output has one connection per line.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -34,37 +36,37 @@ Examples:
   vxmesh flows --dns --refused
   vxmesh flows --refused --format json | jq -r .reason")]
 pub(in crate::cli) struct FlowsArgs {
-    /// Keep printing connections as they end; a long-lived connection also has a line after two seconds
+    /// Keep printing connections as they close; long-lived connections are also printed two seconds after they open
     #[arg(short, long)]
     follow: bool,
-    /// Show DNS queries and their answers; --to is then the name that was asked for
+    /// Show DNS queries and answers; --to then matches the queried name
     #[arg(long, conflicts_with_all = ["port", "protocol"])]
     dns: bool,
-    /// Only connections that this container, alias, service, host, address or subnet has opened; or `outside`
+    /// Only connections from this container, alias, service, host, address or subnet, or from `outside`
     #[arg(long, value_name = "ENDPOINT")]
     from: Option<String>,
-    /// Only connections to this one, likewise; also db:5432, db:53/udp, pypi.org or '*.github.com'
+    /// Only connections to this destination: anything --from accepts, or db:5432, db:53/udp, pypi.org or '*.github.com'
     #[arg(long, value_name = "ENDPOINT")]
     to: Option<String>,
-    /// Only connections from or to this one, likewise
+    /// Only connections from or to this endpoint; same forms as --to
     #[arg(long, value_name = "ENDPOINT")]
     endpoint: Option<String>,
-    /// Only connections with this port at either end, such as 80 or 8000-8100; repeat it for more
+    /// Only connections with this port at either end, such as 80 or 8000-8100 (repeatable)
     #[arg(long, value_name = "PORT")]
     port: Vec<String>,
-    /// Only this protocol: tcp, udp, sctp, icmp, arp, dns or a number; repeat it for more
+    /// Only this protocol: tcp, udp, sctp, icmp, arp, dns or a number (repeatable)
     #[arg(long, value_name = "PROTOCOL")]
     protocol: Vec<String>,
-    /// Only connections with an end on this network
+    /// Only connections from or to this network
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
-    /// Only connections with an end that has this label; repeat it to ask for several
+    /// Only connections where one end has this label; repeat to require several
     #[arg(short, long, value_name = "KEY[=VALUE]")]
     label: Vec<String>,
-    /// Only connections with a packet since this time: 10m, or 2026-12-24T18:00:00Z
+    /// Only connections active since this time, such as 10m or 2026-12-24T18:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse::time)]
     since: Option<SystemTime>,
-    /// Only what was dropped, refused or not answered, or would be without a rule's --dry-run
+    /// Only dropped, refused or unanswered connections, including those a dry-run rule would refuse
     #[arg(long)]
     refused: bool,
     /// Show only the latest N connections
@@ -115,9 +117,9 @@ impl FlowsArgs {
     fn warn_left_out(&self, left_out: u64, query: &FlowQuery) {
         let what = if self.dns { "queries" } else { "connections" };
         if !self.follow {
-            anstream::eprintln!("{left_out} earlier {what} are left out: see --last, --from and --to");
+            anstream::eprintln!("{left_out} earlier {what} are not shown: raise --last, or use --from or --to");
         } else if query.after.is_some() {
-            anstream::eprintln!("{left_out} {what} are left out: choose some with --from or --to");
+            anstream::eprintln!("{left_out} {what} are not shown: filter with --from or --to");
         }
     }
 

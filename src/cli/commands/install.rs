@@ -15,7 +15,7 @@ use crate::engine::steps::InstallSteps;
 use crate::engine::wireshark;
 use crate::host::config::user_dirs::is_users_socket;
 
-/// Make vxmesh the network of a container engine, or show containers in Wireshark
+/// Set up vxmesh for a container engine or Wireshark
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -24,13 +24,13 @@ Examples:
   vxmesh install cni web")]
 pub(in crate::cli) enum InstallCommand {
     Docker(InstallDockerArgs),
-    /// Make vxmesh available to Podman
+    /// Set up vxmesh for Podman
     ///
-    /// Podman 4.5 and later get the network driver vxmesh, by which `podman network create` makes networks for all
-    /// hosts. Older ones get the network that is named here. On the next host, run the same command after
-    /// `vxmesh cluster join`.
+    /// On Podman 4.5 and later, installs the vxmesh network driver so that `podman network create` can create
+    /// cluster-wide networks. With older versions, only the network that you specify is set up. On each additional
+    /// host, run the same command after `vxmesh cluster join`.
     ///
-    /// Without root, this writes only below your home, and lets systemd run a daemon of your own.
+    /// Without root, the command writes only to your home directory, and runs the daemon as a systemd user service.
     #[command(after_help = "\
 Examples:
   vxmesh install podman
@@ -38,42 +38,41 @@ Examples:
   vxmesh install podman web --behind-nat
   vxmesh install podman web --dry-run")]
     Podman {
-        /// The network's name; created if there is none. Podman up to 4.4 needs one
+        /// The network to use, created if missing; required for Podman 4.4 and earlier
         network: Option<String>,
         #[command(flatten)]
         how: EngineArgs,
     },
     /// Make a network available to containerd, cri-o, Nomad and Podman 4
     ///
-    /// Puts the CNI plug-in vxmesh-cni where engines look for it, and writes the network's configuration. On the
-    /// next host, run the same command after `vxmesh cluster join`.
+    /// Installs the vxmesh-cni plug-in and writes the network's CNI configuration. On each additional host, run the
+    /// same command after `vxmesh cluster join`.
     #[command(after_help = "\
 Examples:
   vxmesh install cni web
   vxmesh install cni web --allow blue --allow green
   vxmesh install cni web --dry-run")]
     Cni {
-        /// The network's name; created if there is none
+        /// The network to use, created if missing
         network: String,
-        /// Let pods choose this network too, by the annotation vxmesh/network (not a policy rule); repeat for more
+        /// Let pods also select this network with the vxmesh/network annotation (repeatable; not a policy rule)
         ///
-        /// This names networks, and is no rule. What pods may reach is set by `vxmesh policy allow`, or by the
-        /// annotation vxmesh/allow.
+        /// To control what pods may reach, use `vxmesh policy allow` or the vxmesh/allow annotation.
         #[arg(long, value_name = "NETWORK")]
         allow: Vec<String>,
         #[command(flatten)]
         how: EngineArgs,
     },
-    /// Add the containers of all hosts to Wireshark's list of interfaces
+    /// Add the cluster's containers to Wireshark's interface list
     ///
-    /// Puts a link to this binary where Wireshark and tshark look for such interfaces. Only root may capture there.
+    /// Links this binary into the extcap directory of Wireshark and tshark. Capturing requires root.
     #[command(after_help = "\
 Examples:
   vxmesh install wireshark")]
     Wireshark(DryRunArg),
 }
 
-/// Undo what `vxmesh install` has done
+/// Undo `vxmesh install`
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -83,7 +82,7 @@ Examples:
 pub(in crate::cli) enum UninstallCommand {
     /// Remove vxmesh from this host's Docker
     ///
-    /// Refuses while Docker has networks of vxmesh. The host stays in its cluster.
+    /// Fails if Docker still has vxmesh networks. The host stays in its cluster.
     #[command(after_help = "\
 Examples:
   vxmesh uninstall docker
@@ -91,7 +90,8 @@ Examples:
     Docker(DryRunArg),
     /// Remove vxmesh from this host's Podman
     ///
-    /// Running containers keep their interfaces until they stop. Without root, this also stops your daemon's unit.
+    /// Running containers keep their interfaces until they stop. Without root, this also stops your daemon's systemd
+    /// service.
     #[command(after_help = "\
 Examples:
   vxmesh uninstall podman")]
@@ -103,18 +103,17 @@ Examples:
 Examples:
   vxmesh uninstall cni")]
     Cni(DryRunArg),
-    /// Remove the containers from Wireshark's list of interfaces
+    /// Remove the containers from Wireshark's interface list
     #[command(after_help = "\
 Examples:
   vxmesh uninstall wireshark")]
     Wireshark(DryRunArg),
 }
 
-/// Make vxmesh the network of this host's Docker
+/// Set up vxmesh for Docker on this host
 ///
-/// Sets up the daemon's unit, if systemd runs it, and Docker's plug-in vxmesh:swarm. Steps that are already done are
-/// skipped. The last lines show the command for the next host. DOCKER_HOST names the socket of a Docker that is not at
-/// /var/run/docker.sock.
+/// Sets up the vxmesh:swarm Docker plug-in and the daemon's systemd unit, if used. Skips completed steps, and prints
+/// the command to run on the next host. Set DOCKER_HOST if Docker's socket is not /var/run/docker.sock.
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -124,13 +123,13 @@ Examples:
 pub(in crate::cli) struct InstallDockerArgs {
     #[command(flatten)]
     how: EngineArgs,
-    /// Make a Docker context, vxmesh, in which `-d overlay` means vxmesh, and vxmesh opens all published ports
+    /// Create a Docker context named vxmesh, in which vxmesh handles `-d overlay` networks and all published ports
     #[arg(long)]
     overlay: bool,
-    /// Join the cluster through this member; the default port is that of this host's daemon
+    /// Join the cluster through this member [default port: the local daemon's]
     #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::host, requires = "token")]
     join: Option<String>,
-    /// The cluster's token; - reads it from stdin, so that no process list shows it
+    /// The cluster's token; - reads it from stdin, keeping it out of process lists
     #[arg(long, requires = "join")]
     token: Option<String>,
 }
@@ -144,7 +143,7 @@ impl std::fmt::Debug for InstallDockerArgs {
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct DryRunArg {
-    /// Print what would be done, and do nothing
+    /// Print the steps without running them
     #[arg(long)]
     dry_run: bool,
 }
@@ -161,7 +160,7 @@ impl DryRunArg {
 pub(in crate::cli) struct EngineArgs {
     #[command(flatten)]
     dry_run: DryRunArg,
-    /// This host is behind a NAT router: set behind-nat in the daemon's configuration, and restart its unit
+    /// Configure the daemon to run behind a NAT router, and restart it
     #[arg(long)]
     behind_nat: bool,
 }
@@ -181,9 +180,7 @@ impl InstallCommand {
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             InstallCommand::Docker(_) | InstallCommand::Cni { .. } if is_users_socket(client.socket()) => {
-                anyhow::bail!(
-                    "Docker and CNI need a daemon with root: run this as root, or use `vxmesh install podman`"
-                )
+                anyhow::bail!("Docker and CNI need the daemon to run as root: use sudo, or run `vxmesh install podman`")
             }
             InstallCommand::Docker(verb) => verb.run(client),
             InstallCommand::Podman { network, how } => {
@@ -226,7 +223,7 @@ impl InstallDockerArgs {
         if status.underlay.behind_nat.is_some() && token.address == status.cluster.control {
             let command = "vxmesh install docker --join HOST --token -";
             return output::print(&format!(
-                "\nThis host is behind NAT. Join a public one, or see `vxmesh cluster invite --help`:\n\n    \
+                "\nThis host is behind NAT. Join a public host, or see `vxmesh cluster invite --help`:\n\n    \
                  {command}\n"
             ));
         }
@@ -252,13 +249,13 @@ fn next_commands(token: &api::Token, has_context: bool) -> String {
 On the next host, run:
 
 {invitation}
-After `docker swarm init`, create a network for the containers of the swarm:
+After `docker swarm init`, create a network for the swarm's containers:
 
 {make_context}    docker context use vxmesh
     docker network create -d overlay --attachable my-net
 
-Outside that context, the driver is vxmesh:swarm. On a kernel with ip_vs, Docker
-then opens published ports itself, and their clients bypass vxmesh.
+Outside the vxmesh context, use the vxmesh:swarm driver. In that case, if the
+kernel has ip_vs, Docker opens published ports itself and they bypass vxmesh.
 "
     )
 }

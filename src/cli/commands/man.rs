@@ -11,20 +11,20 @@ use clap_mangen::roff::{Roff, bold, roman};
 
 /// Variables that no option stands for.
 const MAN_ENVIRONMENT: &[(&str, &str)] =
-    &[("RUST_LOG", "What is logged to stderr, such as \"debug\" or \"vxmesh=trace\".")];
+    &[("RUST_LOG", "Sets what is logged to stderr, such as \"debug\" or \"vxmesh=trace\".")];
 
 const MAN_FILES: &[(&str, &str)] = &[
     ("/run/vxmesh/vxmesh.sock", "The daemon's API socket."),
     ("/var/lib/vxmesh", "The daemon's state."),
-    ("/etc/vxmesh/vxmesh.toml", "The daemon's configuration. SIGHUP reads it again."),
-    ("$XDG_RUNTIME_DIR/vxmesh, ~/.local/state/vxmesh, ~/.config/vxmesh", "The same for a daemon without root."),
+    ("/etc/vxmesh/vxmesh.toml", "The daemon's configuration. SIGHUP reloads it."),
+    ("$XDG_RUNTIME_DIR/vxmesh, ~/.local/state/vxmesh, ~/.config/vxmesh", "The equivalents for a rootless daemon."),
     ("/etc/netns/NAME/resolv.conf", "Points the processes in the namespace NAME at the embedded DNS server."),
 ];
 
 const MAN_EXIT_STATUS: &[(&str, &str)] = &[
     ("0", "Success."),
-    ("1", "Something failed. A sentence on stderr says what, and what to do."),
-    ("2", "The command line is wrong."),
+    ("1", "The command failed. A message on stderr explains the error and what to do."),
+    ("2", "The command line is invalid."),
 ];
 
 /// Write the manual pages of all commands into a directory
@@ -36,7 +36,7 @@ Examples:
   vxmesh man /usr/local/share/man/man1"
 )]
 pub(in crate::cli) struct ManArgs {
-    /// The directory; made if it does not exist
+    /// The output directory, created if missing
     directory: PathBuf,
 }
 

@@ -39,7 +39,7 @@ Examples:
   vxmesh network ls --filter label=team=video --format '{{.Name}}'
   vxmesh network ls -q --no-trunc")]
     Ls(ListArgs),
-    /// Show networks in full, in the JSON of `docker network inspect`
+    /// Show network details in the JSON format of `docker network inspect`
     #[command(after_help = "\
 Examples:
   vxmesh network inspect web
@@ -71,7 +71,7 @@ Examples:
   vxmesh network prune
   vxmesh network prune --force")]
     Prune {
-        /// Do not ask; without a terminal, the command never asks
+        /// Do not prompt for confirmation; implied without a terminal
         #[arg(short, long)]
         force: bool,
         #[command(flatten)]
@@ -84,8 +84,8 @@ Examples:
 
 /// Create a network
 ///
-/// A network is one L2 segment with one VNI and one or more subnets, IPv4, IPv6
-/// or both. All hosts of the cluster know it. Prints the new network's id.
+/// A network is an L2 segment with one VNI and one or more IPv4 or IPv6 subnets, available on every host. Prints the
+/// new network's id.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -96,48 +96,48 @@ Examples:
   vxmesh network create ledger --opt encrypted
   vxmesh network create media --opt multicast=true --label team=video")]
 pub(in crate::cli) struct NetworkCreateArgs {
-    /// The name: letters, digits, `_`, `.` and `-`, the first a letter or digit; at most 63
+    /// The name: up to 63 letters, digits, `_`, `.` and `-`, starting with a letter or digit
     name: String,
-    /// A subnet; repeat for more [default: a free /24 of 10.0.0.0/8]
+    /// A subnet (repeatable) [default: a free /24 from 10.0.0.0/8]
     #[arg(long, value_name = "CIDR", value_parser = parse::subnet)]
     subnet: Vec<IpNet>,
-    /// The router's address in a subnet [default: the first of the subnet]
+    /// A subnet's gateway address [default: its first address]
     #[arg(long, value_name = "IP", value_parser = parse::address)]
     gateway: Vec<IpAddr>,
-    /// Allocate addresses from this part of a subnet only
+    /// Allocate addresses only from this part of a subnet
     #[arg(long, value_name = "CIDR", value_parser = parse::subnet)]
     ip_range: Option<IpNet>,
-    /// Give the network both IPv4 and IPv6 [default of the IPv6 subnet: a random /64 of fd00::/8]
+    /// Enable both IPv4 and IPv6 [default IPv6 subnet: a random /64 from fd00::/8]
     #[arg(long)]
     ipv6: bool,
-    /// The VXLAN Network Identifier [default: a free one from 4096]
+    /// The VXLAN Network Identifier [default: a free VNI, starting at 4096]
     #[arg(long, value_name = "N", value_parser = parse::vni)]
     vni: Option<Vni>,
     /// The MTU inside the network [default: the largest that fits the underlay]
     #[arg(long, value_name = "N")]
     mtu: Option<u16>,
-    /// Close the network to the outside and to the hosts, in both directions
+    /// Block all traffic to and from external networks and the hosts
     ///
-    /// The network gives containers no default route and no egress. No published port leads into the network, and
-    /// processes on the hosts cannot reach it. Containers that are only on internal networks cannot resolve external
-    /// names.
+    /// The network provides no default route or egress. It cannot be reached through published ports or by processes on
+    /// the hosts. Containers that are only on internal networks cannot resolve external names.
     #[arg(long)]
     internal: bool,
-    /// An option of the network: `encrypted` seals all that leaves a host, `multicast` sends
-    /// broadcast and multicast to all its hosts
+    /// A network option: `encrypted` encrypts all traffic between hosts; `multicast` forwards broadcast and multicast
+    /// to all hosts on the network
     ///
-    /// Choose encryption now. It cannot be changed later. Hosts send frames of an encrypted network only encrypted, and
-    /// drop plaintext ones. Two hosts without a session exchange no frames, and `vxmesh status` says why. The hosts
-    /// negotiate the keys over the VXLAN port. Containers get an MTU that is 26 to 41 bytes smaller.
+    /// Choose encryption when you create the network. It cannot be changed later. Hosts encrypt every frame of an
+    /// encrypted network and drop plaintext frames. Keys are negotiated over the VXLAN port. If two hosts cannot
+    /// negotiate keys, no traffic passes between them, and `vxmesh status` says why. Encryption lowers the containers'
+    /// MTU by 26 to 41 bytes.
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
     opt: Vec<(String, String)>,
-    /// A label, for you and your scripts
+    /// A label, for use in filters and scripts
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
     label: Vec<(String, String)>,
-    /// Accepted for Docker's command lines: all these names mean vxmesh
+    /// Accepted for Docker compatibility; every listed driver name selects vxmesh
     #[arg(short, long, value_parser = DRIVER_NAMES)]
     driver: Option<String>,
-    /// Accepted for Docker's command lines: every network is attachable
+    /// Accepted for Docker compatibility; every network is attachable
     #[arg(long)]
     attachable: bool,
     #[command(flatten)]
@@ -146,11 +146,11 @@ pub(in crate::cli) struct NetworkCreateArgs {
     output: FormatArg,
 }
 
-/// Change a network while containers use it
+/// Update a network, even while it is in use
 ///
-/// Running containers keep their addresses, and reach new subnets through the gateway. New containers get addresses of
-/// a new subnet when the first one is full, or with `--ip`. If two hosts change the network at once, both changes are
-/// kept. If they change the same thing, one of them wins, on all hosts. Prints the network's name.
+/// Running containers keep their addresses and reach new subnets through the gateway. New containers get an address
+/// from an added subnet when the first subnet is full, or on request with `--ip`. Concurrent updates from different
+/// hosts are merged. If two updates conflict, the same update wins everywhere. Prints the network's name.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -160,21 +160,21 @@ Examples:
 pub(in crate::cli) struct NetworkUpdateArgs {
     /// The network's name, id or unique id prefix
     network: String,
-    /// A subnet to add; repeat for more
+    /// A subnet to add (repeatable)
     #[arg(long, value_name = "CIDR", value_parser = parse::subnet)]
     subnet: Vec<IpNet>,
-    /// The router's address in a new subnet [default: the first of the subnet]
+    /// A new subnet's gateway address [default: its first address]
     #[arg(long, value_name = "IP", value_parser = parse::address, requires = "subnet")]
     gateway: Vec<IpAddr>,
-    /// A label to add or replace; repeat for more
+    /// A label to add or replace (repeatable)
     #[arg(long, alias = "label-add", value_name = "KEY=VALUE", value_parser = parse::key_value)]
     label: Vec<(String, String)>,
-    /// A label to remove; repeat for more
+    /// A label to remove (repeatable)
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
     #[command(flatten)]
     rules: RuleFlags,
-    /// A rule to remove, by its target or id; repeat for more
+    /// A rule to remove, by target or id (repeatable)
     #[arg(long, aliases = ["allow-rm", "deny-rm"], value_name = "TARGET|ID")]
     rule_rm: Vec<String>,
     #[command(flatten)]
@@ -310,7 +310,7 @@ fn prune(client: &Client, force: bool, output: &FormatArg) -> anyhow::Result<()>
 
 fn confirmed() -> io::Result<bool> {
     let mut stderr = io::stderr();
-    write!(stderr, "This removes all networks without endpoints. Go on? [y/N] ")?;
+    write!(stderr, "This will remove all networks without endpoints. Continue? [y/N] ")?;
     stderr.flush()?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;

@@ -11,9 +11,9 @@ use crate::cli::output::seal;
 use crate::cli::output::{self, FormatArg, row};
 use crate::client::{Client, encode, path};
 
-/// List, show, drain and remove the nodes of the cluster
+/// List, inspect, drain and remove the cluster's hosts
 ///
-/// A node is a host that has joined. `vxmesh cluster` lets hosts join and leave.
+/// A node is a host in the cluster. To join or leave, use `vxmesh cluster`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -22,14 +22,19 @@ Examples:
   vxmesh node drain host-b
   vxmesh node rm host-b")]
 pub(in crate::cli) enum NodeCommand {
-    /// List the nodes of the cluster
+    /// List the cluster's hosts
     ///
-    /// This host has a * after its name. DATA and SEAL are about nodes that share a network with this host. DATA is the
-    /// round-trip time of frames, or for how long none of this host's frames has arrived; `one way` means that only the
-    /// other node's frames are lost, `slow` that round trips take seconds, and `lossy` that many of them have failed
-    /// for a while. SEAL is the cipher of encrypted networks: `none` if there is no session (`vxmesh status` says why),
-    /// `-` if none is needed. A node with `--intermittent` that does not answer is `away`; JSON and `--filter` count it
-    /// as `down` too.
+    /// An asterisk marks this host. DATA and SEAL are shown only for hosts that share a network with it.
+    ///
+    /// DATA shows the round-trip time, or how long this host's frames have been failing to arrive. `one way` means that
+    /// only the other host's frames are lost. `slow` means that round trips take seconds, and `lossy` means that packet
+    /// loss is persistently high.
+    ///
+    /// SEAL shows the cipher for encrypted networks. It is `none` if the hosts have no session (`vxmesh status` says
+    /// why), and `-` if none is needed.
+    ///
+    /// An `--intermittent` host that does not answer is shown as `away`. JSON output and `--filter` also count it as
+    /// `down`.
     #[command(alias = "list")]
     #[command(after_help = "\
 Examples:
@@ -37,7 +42,7 @@ Examples:
   vxmesh node ls --filter state=down --format json
   vxmesh node ls -q --no-trunc")]
     Ls(ListArgs),
-    /// Show nodes in full, as a JSON array
+    /// Show host details as a JSON array
     #[command(after_help = "\
 Examples:
   vxmesh node inspect host-b
@@ -51,12 +56,14 @@ Examples:
     },
     Drain(NodeDrainArgs),
     Update(NodeUpdateArgs),
-    /// Remove nodes that are down and will not come back
+    /// Remove hosts that are permanently down
     ///
-    /// The nodes' endpoints go too. This host takes over their addresses, subnets and VNIs as soon as all other nodes
-    /// answer. Up to seven nodes vote, and more than half of them have to agree (quorum): if too many are lost, see
-    /// `vxmesh cluster recover`. A removed host has to join anew. A host that is up leaves by `vxmesh cluster leave`,
-    /// run there.
+    /// The hosts' endpoints are removed too. Their addresses, subnets and VNIs pass to this host once all remaining
+    /// hosts answer.
+    ///
+    /// Up to seven hosts vote on a removal, and a majority (quorum) must agree. If too many voters are lost, see
+    /// `vxmesh cluster recover`. A removed host must rejoin. To remove a running host, run `vxmesh cluster leave` on
+    /// it.
     #[command(alias = "remove")]
     #[command(after_help = "\
 Examples:
@@ -181,7 +188,7 @@ fn summary(details: &api::NodeDetails) -> String {
     let api::NodeDetails { node, loss, away } = details;
     let drained = if node.drained { ", drained" } else { "" };
     // The VTEP address of a node behind NAT only identifies the node. No packet has that address.
-    let vtep_remark = if node.behind_nat { " (a name: the node is behind NAT)" } else { "" };
+    let vtep_remark = if node.behind_nat { " (only an identifier: the host is behind NAT)" } else { "" };
     let path_mtu = node.path_mtu.map_or("unknown".into(), |bytes| bytes.to_string());
 
     let mut rows = vec![
@@ -211,7 +218,7 @@ fn summary(details: &api::NodeDetails) -> String {
 
 /// Printed after a removal.
 pub(super) const ROTATE_TOKEN_HINT: &str =
-    "Whoever knows the cluster's token can join again: `vxmesh cluster token --rotate` makes a new one.";
+    "Anyone who knows the cluster's token can join again: run `vxmesh cluster token --rotate` to replace it.";
 
 fn remove(client: &Client, nodes: &[String], output: &FormatArg) -> anyhow::Result<()> {
     let list = nodes.iter().map(|node| encode(node)).collect::<Vec<_>>().join(",");

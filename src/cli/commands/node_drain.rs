@@ -11,43 +11,43 @@ use crate::cli::args::parse;
 use crate::cli::output::{self, FormatArg};
 use crate::client::{Client, path};
 
-/// Drain all backends of a node, before its host is switched off
+/// Drain a host's backends before shutting it down
 ///
-/// No host gives the node's backends new connections. The command returns when the running ones have ended; those
-/// that outlast --drain, or their service's setting, are reset. The containers stay attached. Ports with `mode=host`
-/// close. Other published ports stay open, and lead to the backends of other hosts.
+/// The host's backends get no new connections. The command waits for open connections to finish, and resets any still
+/// open after the timeout (--drain, or the service's setting). Containers stay attached. Ports with `mode=host` close;
+/// other published ports stay open and forward to backends on other hosts.
 ///
-/// The node stays drained, also after a restart, until `vxmesh node update --availability active`.
+/// The host stays drained, even across restarts, until you run `vxmesh node update --availability active`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh node drain
   vxmesh node drain host-b --drain 60")]
 pub(in crate::cli) struct NodeDrainArgs {
-    /// A name, an id or a unique id prefix [default: this host]
+    /// A name, id or unique id prefix [default: this host]
     #[arg(value_name = "NODE")]
     node: Option<String>,
-    /// For how many seconds running connections may go on [default: each service's]
+    /// Seconds to wait for open connections [default: each service's setting]
     #[arg(long, value_name = "SECONDS", value_parser = parse::drain)]
     drain: Option<u32>,
     #[command(flatten)]
     output: FormatArg,
 }
 
-/// Change the availability of a node
+/// Change a host's availability
 ///
-/// `drain` is `vxmesh node drain` without waiting, and resets no connection. With `active`, the node's backends get new
-/// connections again.
+/// `drain` works like `vxmesh node drain`, but neither waits for open connections nor resets them. `active` lets the
+/// host's backends receive new connections again.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh node update --availability drain host-b
   vxmesh node update --availability active host-b")]
 pub(in crate::cli) struct NodeUpdateArgs {
-    /// A name, an id or a unique id prefix [default: this host]
+    /// A name, id or unique id prefix [default: this host]
     #[arg(value_name = "NODE")]
     node: Option<String>,
-    /// Whether the node's backends get new connections
+    /// Whether the host's backends get new connections
     #[arg(long, value_enum)]
     availability: NodeAvailability,
     #[command(flatten)]
@@ -69,14 +69,15 @@ impl NodeDrainArgs {
             output::with_progress("Draining", || client.post_in_time(&path, &request, timeout))?;
 
         if !drained.reset.is_empty() {
-            let warning = format!("connections to {} did not end in time, and were reset", listed(&drained.reset));
+            let warning = format!("connections to {} did not finish in time and were reset", listed(&drained.reset));
             anstream::eprintln!("warning: {}", output::escape_control(&warning));
         }
         self.output.line(&drained, &output::escape_control(&drained.name))?;
 
         ensure!(
             drained.missing.is_empty(),
-            "node {} is drained, but {} may still have connections to its backends: see `vxmesh status`, and try again",
+            "host {} is drained, but {} may still have connections to its backends: check `vxmesh status` and try \
+             again",
             drained.name,
             listed(drained.missing.iter().map(|host| &host.node_name))
         );
@@ -98,5 +99,9 @@ fn named_or_own(client: &Client, node: Option<String>) -> anyhow::Result<String>
         return Ok(node);
     }
     let nodes: Vec<api::Node> = client.get(&path(&["nodes"]))?;
-    nodes.into_iter().find(|node| node.this).map(|node| node.id).context("this host is not among the nodes: name one")
+    nodes
+        .into_iter()
+        .find(|node| node.this)
+        .map(|node| node.id)
+        .context("this host is not in the list of members: specify a host")
 }

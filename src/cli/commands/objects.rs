@@ -60,7 +60,7 @@ impl TypedValueParser for FormatParser {
     }
 }
 
-const FORMAT_HELP: &str = "How to print: table, json, or a template such as '{{.Name}}'";
+const FORMAT_HELP: &str = "Output format: table, json, or a template such as '{{.Name}}'";
 
 /// `--format` of the verbs that print a table unless told otherwise, and take templates.
 #[derive(Debug, Args)]
@@ -108,18 +108,18 @@ impl InspectFormatArg {
 /// The options of `ls`.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct ListArgs {
-    /// List only what matches; repeat for more
+    /// Filter the list (repeatable)
     ///
-    /// `name=PART` and `id=PREFIX`. Networks also have `label=KEY[=VALUE]` and `driver=NAME`, and services
-    /// `network=NAME`. Endpoints have `network=NAME`, `service=NAME`, `node=NAME|self`, `ip=ADDRESS|SUBNET` and
-    /// `container=PREFIX`. Nodes have `state=up|down|away|unknown`, `availability=active|drain`,
-    /// `role=manager|worker` (a manager votes) and `version=VERSION`.
+    /// All lists accept `name=PART` and `id=PREFIX`. Networks also accept `label=KEY[=VALUE]` and `driver=NAME`.
+    /// Services accept `network=NAME`. Endpoints accept `network=NAME`, `service=NAME`, `node=NAME|self`,
+    /// `ip=ADDRESS|SUBNET` and `container=PREFIX`. Hosts accept `state=up|down|away|unknown`,
+    /// `availability=active|drain`, `role=manager|worker` (managers are the voting hosts) and `version=VERSION`.
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
     filter: Vec<(String, String)>,
-    /// Print ids only
+    /// Print only ids
     #[arg(short, long)]
     quiet: bool,
-    /// Print whole ids
+    /// Print full ids
     #[arg(long)]
     no_trunc: bool,
     #[command(flatten)]

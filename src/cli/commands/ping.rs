@@ -12,11 +12,11 @@ use crate::cli::output::{self, FormatArg};
 use crate::client::{Client, Rejected, Unknown, path};
 use crate::host::net::ping::ping;
 
-/// Test the control and data paths to another host or to a container
+/// Test the control and data paths to another host or container
 ///
-/// Tries the control traffic over TCP and UDP, the data port in both directions, the path MTU and the loss. For an
-/// endpoint, its host is tried first, then the endpoint itself with a ping from this host, whose daemon sends it. Exits
-/// with status 1 if something does not work, and says what to do.
+/// Tests control traffic over TCP and UDP, the data port in both directions, the path MTU and packet loss. For an
+/// endpoint, tests its host first, then pings the endpoint from the local daemon. On failure, suggests a fix and exits
+/// with status 1.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -24,7 +24,7 @@ Examples:
   vxmesh ping db
   vxmesh ping host-b --format json")]
 pub(in crate::cli) struct PingArgs {
-    /// A node or an endpoint: name, id or unique id prefix; a service stands for one of its backends
+    /// A host or endpoint (name, id or unique id prefix); for a service, one backend is chosen
     #[arg(value_name = "NODE|ENDPOINT")]
     target: String,
     #[command(flatten)]
@@ -67,7 +67,7 @@ impl PingArgs {
         }
 
         if let Some(node) = nodes.iter().find(|node| self.target.parse::<IpAddr>() == Ok(node.vtep)) {
-            bail!("{} is the address of node {}: run `vxmesh ping {}`", node.vtep, node.name, shell_word(&node.name));
+            bail!("{} is the address of host {}: run `vxmesh ping {}`", node.vtep, node.name, shell_word(&node.name));
         }
         let node = ping_node(client, &self.target)
             .with_context(|| format!("there is no endpoint {:?} either", self.target))?;
@@ -107,7 +107,7 @@ fn ping_from_here(endpoint: &api::Endpoint) -> anyhow::Result<EndpointPing> {
     let tried = !endpoint.gateways.is_empty();
     let mut round_trip = None;
     if tried {
-        let time = ping(address).context("cannot ping the container: be root for that")?;
+        let time = ping(address).context("cannot ping the container: run this as root")?;
         round_trip = time.map(|t| t.as_micros().try_into().unwrap_or(0));
     }
     let round_trip_microseconds = round_trip;
@@ -131,12 +131,12 @@ fn node_rows(api::PingDetails { ping, loss }: &api::PingDetails) -> Vec<Vec<Stri
     let mut rows = match &ping.path {
         // `path` is set if one of the two hosts is behind NAT. Control datagrams then use the data port too.
         Some(path) => vec![
-            vec![format!("node {name}"), output::escape_control(&path.to_string())],
+            vec![format!("host {name}"), output::escape_control(&path.to_string())],
             vec!["control, TCP".to_owned(), time(ping.control_tcp)],
             vec![format!("control, UDP {data_port}"), time(ping.control_udp)],
         ],
         None => vec![
-            vec![format!("node {name}"), vtep.to_string()],
+            vec![format!("host {name}"), vtep.to_string()],
             vec![format!("control, TCP {control_port}"), time(ping.control_tcp)],
             vec![format!("control, UDP {control_port}"), time(ping.control_udp)],
         ],
@@ -146,7 +146,7 @@ fn node_rows(api::PingDetails { ping, loss }: &api::PingDetails) -> Vec<Vec<Stri
     rows.push(vec![format!("data, UDP {data_port}, from {name}"), time(ping.data_back)]);
 
     let path_mtu = match ping.packet {
-        None => output::highlight("none arrives"),
+        None => output::highlight("none arrived"),
         Some(size) if size < *packet_limit => output::highlight(format!("{size} of {packet_limit} bytes")),
         Some(size) => format!("{size} of {packet_limit} bytes"),
     };
@@ -155,7 +155,7 @@ fn node_rows(api::PingDetails { ping, loss }: &api::PingDetails) -> Vec<Vec<Stri
     if let Some(loss) = loss {
         let lost = format!("{} %", loss.percent);
         let lost = if loss.lasting { output::highlight(lost) } else { lost };
-        rows.push(vec!["loss, there and back".to_owned(), lost]);
+        rows.push(vec!["round-trip loss".to_owned(), lost]);
     }
     rows
 }
@@ -178,7 +178,8 @@ fn advice(found: &PingReport) -> Option<String> {
     // Loss makes any other test fail now and then.
     if let Some(lossy) = found.node.as_ref().filter(|node| node.loss.is_some_and(|loss| loss.lasting)) {
         return Some(format!(
-            "the path to {} loses packets: look for a bad cable or radio link, a full line, or a policer",
+            "the path to {} loses packets: check for a bad cable, a weak wireless signal, a saturated link or a \
+             traffic policer",
             lossy.ping.node
         ));
     }
@@ -186,7 +187,7 @@ fn advice(found: &PingReport) -> Option<String> {
     found.node.as_ref().and_then(|node| node.ping.advice("this host")).or_else(|| {
         let endpoint = found.endpoint.as_ref().filter(|e| e.tried && e.round_trip.is_none())?;
         Some(format!(
-            "{} does not answer a ping: look whether its container runs, and whether it may answer",
+            "{} does not answer pings: check that its container is running and allowed to reply",
             endpoint.name
         ))
     })

@@ -47,12 +47,12 @@ const HOST_COMMANDS: &[(&str, &str)] = &[
     ("host/journal.txt", "journalctl --unit vxmesh --lines 2000 --no-pager --output short-iso"),
 ];
 
-/// Write one archive for a bug report, without keys or tokens
+/// Create an archive for a bug report, without keys or tokens
 ///
-/// The archive has the output of `version`, `status`, `doctor`, `events` and the `ls` commands, the configuration in
-/// effect, the end of the journal, and the host's kernel, addresses and routes. It has names and addresses, but no
-/// keys, tokens or packets. If the daemon is down, the archive has what can be known without it. Prints the archive's
-/// path.
+/// The archive contains the output of `version`, `status`, `doctor`, `events` and the `ls` commands. It also records
+/// the effective configuration, recent journal entries, and the host's kernel, addresses and routes. It includes names
+/// and addresses, but no keys, tokens or packets. If the daemon is down, the archive is incomplete. Prints the
+/// archive's path.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -60,10 +60,11 @@ Examples:
   vxmesh report --output /tmp/host-a.tar.gz
   ssh host-b sudo vxmesh report --output - >host-b.tar")]
 pub(in crate::cli) struct ReportArgs {
-    /// The archive, or - for stdout; compressed if it ends in .gz or .tgz [default: vxmesh-report-HOST-TIME.tar.gz]
+    /// The output file, or - for stdout; compressed if the name ends in .gz or .tgz
+    /// [default: vxmesh-report-HOST-TIME.tar.gz]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// The daemon's configuration file. A running daemon reports its configuration itself
+    /// The configuration file to include if the daemon is down; a running daemon reports its own settings
     /// [default: /etc/vxmesh/vxmesh.toml; without root, ~/.config/vxmesh/vxmesh.toml]
     #[arg(long, value_name = "FILE")]
     #[allow(rustdoc::broken_intra_doc_links)] // the comment is the help, with the default in brackets
@@ -87,7 +88,10 @@ impl ReportPart {
 impl ReportArgs {
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
         let is_stdout = self.output.as_deref() == Some(Path::new("-"));
-        ensure!(!is_stdout || !io::stdout().is_terminal(), "an archive is not for a terminal: redirect the output");
+        ensure!(
+            !is_stdout || !io::stdout().is_terminal(),
+            "cannot write an archive to a terminal: redirect the output"
+        );
 
         let (mut parts, of_host) = output::with_progress("Collecting", || self.collect(client));
         // A host need not have `ip` or `journalctl`, so their failures get no warning.
@@ -145,8 +149,11 @@ impl ReportArgs {
 /// Writes the archive to the file of `--output`, compressed if its name says so.
 fn write_named_file(file: PathBuf, archive: Vec<u8>) -> anyhow::Result<PathBuf> {
     let is_gzip = file.extension().is_some_and(|extension| extension == "gz" || extension == "tgz");
-    let bytes =
-        if is_gzip { gzip(&archive).context("cannot run gzip; give --output a name with .tar")? } else { archive };
+    let bytes = if is_gzip {
+        gzip(&archive).context("cannot run gzip; use --output with a name ending in .tar")?
+    } else {
+        archive
+    };
     fs::write(&file, bytes).with_context(|| cannot_write(&file))?;
     Ok(file)
 }
@@ -164,7 +171,7 @@ fn write_new_file(stem: &str, archive: Vec<u8>) -> anyhow::Result<PathBuf> {
 }
 
 fn cannot_write(file: &Path) -> String {
-    format!("cannot write {}; give another --output", file.display())
+    format!("cannot write {}; choose another path with --output", file.display())
 }
 
 fn own_command(client: &Client, arguments: &str) -> Command {
@@ -205,13 +212,17 @@ fn output_of(name: &'static str, mut command: Command) -> ReportPart {
 fn configuration(client: &Client, file: &Path) -> ReportPart {
     let name = "config.toml";
     let (source, settings) = match client.get::<BTreeMap<String, Value>>(&path(&["config"])) {
-        Ok(settings) => ("In effect in the running daemon.".to_owned(), Ok(settings)),
+        Ok(settings) => ("The running daemon's settings.".to_owned(), Ok(settings)),
         Err(_) if matches!(file.try_exists(), Ok(false)) => {
-            let source = format!("The daemon did not tell, and there is no {file:?}: these are the defaults.");
+            let source =
+                format!("The daemon did not report its settings, and {file:?} does not exist: these are the defaults.");
             (source, DaemonSettings::default().resolve().map(|options| options.by_key()))
         }
         Err(_) => {
-            let source = format!("The daemon did not tell: this is {file:?} with the defaults, and without flags.");
+            let source = format!(
+                "The daemon did not report its settings: this is {file:?} plus the defaults, without command-line \
+                 options."
+            );
             (source, DaemonSettings::load(file).and_then(DaemonSettings::resolve).map(|options| options.by_key()))
         }
     };
@@ -241,7 +252,7 @@ fn warn_of_failures(parts: &[ReportPart]) {
 
     for (why, names) in by_reason {
         let why = output::escape_control(&without_tokens(why));
-        anstream::eprintln!("warning: missing or incomplete in the report: {}: {why}", names.join(", "));
+        anstream::eprintln!("warning: the report has incomplete data for {}: {why}", names.join(", "));
     }
 }
 

@@ -30,7 +30,7 @@ pub(in crate::cli) enum ServiceCommand {
     Update(ServiceUpdateArgs),
     /// List services
     ///
-    /// BACKENDS says how many of a service's endpoints take traffic, and how many there are.
+    /// BACKENDS shows how many of a service's endpoints are ready, out of the total.
     #[command(alias = "list")]
     #[command(after_help = "\
 Examples:
@@ -38,7 +38,7 @@ Examples:
   vxmesh service ls --format json
   vxmesh service ls -q --no-trunc")]
     Ls(ListArgs),
-    /// List the backends of services, with their hosts and states
+    /// List service backends with their hosts and states
     #[command(after_help = "\
 Examples:
   vxmesh service ps shop
@@ -50,7 +50,7 @@ Examples:
         #[command(flatten)]
         output: TableFormatArg,
     },
-    /// Show services in full, as a JSON array
+    /// Show service details as a JSON array
     #[command(after_help = "\
 Examples:
   vxmesh service inspect shop
@@ -64,8 +64,8 @@ Examples:
     },
     /// Remove services
     ///
-    /// The services' names and virtual IPs are gone at once. The endpoints stay attached under their
-    /// own names and addresses.
+    /// The services' names and virtual IPs are removed immediately. Their endpoints stay attached and keep their own
+    /// names and addresses.
     #[command(alias = "remove")]
     #[command(after_help = "\
 Examples:
@@ -82,10 +82,9 @@ Examples:
 
 /// Create a service
 ///
-/// All hosts of the cluster know the service, and any of them can change it. Endpoints join with
-/// `vxmesh attach --service`. In DNS, the service's name has a virtual IP on each network, over
-/// which traffic is balanced, or the addresses of all endpoints that take traffic. `tasks.NAME`
-/// always has these addresses. Prints the new service's id.
+/// The service is available on every host, and any host can update it. Add endpoints with `vxmesh attach --service`.
+/// The service's name resolves to a load-balanced virtual IP on each network. With `--endpoint-mode dnsrr`, it resolves
+/// to all ready endpoints instead. `tasks.NAME` always resolves to the ready endpoints. Prints the new service's id.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -97,35 +96,35 @@ Examples:
   vxmesh service create peers --network web --endpoint-mode dnsrr --alias seeds
   vxmesh service create dns --network web --publish 5353:53/udp --publish 53")]
 pub(in crate::cli) struct ServiceCreateArgs {
-    /// The name: letters, digits, `_` and `-`, the first and last a letter or digit; at most 63
+    /// The name: up to 63 letters, digits, `_` and `-`, starting and ending with a letter or digit
     #[arg(required_unless_present = "name_option")]
     name: Option<String>,
-    /// The name, as Docker takes it
+    /// The service's name as an option, for Docker compatibility
     #[arg(long = "name", value_name = "NAME")]
     name_option: Option<String>,
-    /// A network for the service, by name or id; repeat for more
+    /// A network for the service, by name or id (repeatable)
     #[arg(long, value_name = "NETWORK", required = true)]
     network: Vec<String>,
-    /// The addresses behind the name: a virtual IP on each network, or the endpoints' own addresses
+    /// What the service's name resolves to: a virtual IP on each network, or the endpoints' addresses
     #[arg(long, value_enum, value_name = "MODE", default_value_t)]
     endpoint_mode: api::Mode,
-    /// The load-balancing algorithm for new connections: round robin, consistent hashing of the flow (Maglev), or least
+    /// The load-balancing algorithm for new connections: round robin, consistent hashing by flow (Maglev) or least
     /// connections
     #[arg(long, value_enum, value_name = "SCHEDULER", default_value_t)]
     scheduler: api::Scheduler,
-    /// Session affinity: a client keeps its endpoint for this long after its last new connection [default: 10800
+    /// Session affinity: keep a client on the same backend for this long after its last new connection [default: 10800
     /// seconds, if no number is given]
     #[arg(long, value_name = "client-ip[:SECONDS]", value_parser = affinity)]
     affinity: Option<u32>,
     #[arg(long, value_name = HEALTH_VALUE_NAME, value_parser = health, help = HEALTH_HELP)]
     health: Option<api::Health>,
-    /// How long a detach waits for running connections to end
+    /// How long a detach waits for open connections to finish
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value_t = 10)]
     drain: u32,
-    /// Give new connections to the client's own host, while a backend there is ready; with dnsrr, answer its addresses
+    /// Prefer ready backends on the client's own host; in dnsrr mode, DNS returns those backends
     #[arg(long)]
     prefer_local: bool,
-    /// An additional DNS name, which others may share; repeat for more
+    /// An additional DNS name, which need not be unique (repeatable)
     #[arg(long, value_name = "NAME")]
     alias: Vec<String>,
     #[arg(long, short, value_name = PUBLISH_VALUE_NAME, value_parser = ports)]
@@ -136,13 +135,13 @@ pub(in crate::cli) struct ServiceCreateArgs {
 }
 
 const HEALTH_VALUE_NAME: &str = "tcp:PORT|http:PORT/PATH[,interval=…,timeout=…,retries=…]";
-const HEALTH_HELP: &str = "The health check that each endpoint's host runs, before the endpoint takes traffic and \
-from then on [default: interval=5s,timeout=2s,retries=3, if there is a check]";
+const HEALTH_HELP: &str = "A health check, run by each endpoint's host; only healthy endpoints get traffic \
+    [default options: interval=5s,timeout=2s,retries=3]";
 
-/// Change a service
+/// Update a service
 ///
-/// Options that are left out change nothing. If two hosts change the service at once, both changes are kept. If they
-/// change the same thing, one of them wins, on all hosts.
+/// Omitted settings stay unchanged. Concurrent updates from different hosts are merged. If two updates conflict, the
+/// same update wins everywhere.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -154,43 +153,43 @@ Examples:
 pub(in crate::cli) struct ServiceUpdateArgs {
     /// The service's name, id or unique id prefix
     service: String,
-    /// A network to join; repeat for more
+    /// A network to add the service to (repeatable)
     #[arg(long, value_name = "NETWORK")]
     network_add: Vec<String>,
-    /// A network to leave; repeat for more
+    /// A network to remove the service from (repeatable)
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
-    /// The addresses behind the name
+    /// What the service's name resolves to
     #[arg(long, value_enum, value_name = "MODE")]
     endpoint_mode: Option<api::Mode>,
     /// The load-balancing algorithm for new connections
     #[arg(long, value_enum, value_name = "SCHEDULER")]
     scheduler: Option<api::Scheduler>,
-    /// Session affinity: a client keeps its endpoint; `none` turns it off
+    /// Session affinity: keep a client on the same backend; `none` disables it
     #[arg(long, value_name = "client-ip[:SECONDS]|none", value_parser = or_none(affinity))]
     affinity: Option<text::ValueOrNone<u32>>,
-    /// The health check, replaced as a whole; `none` turns it off
+    /// Replace the whole health check; `none` disables it
     #[arg(long, value_name = HEALTH_VALUE_NAME, value_parser = or_none(health))]
     health: Option<text::ValueOrNone<api::Health>>,
-    /// How long a detach waits for running connections to end
+    /// How long a detach waits for open connections to finish
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     drain: Option<u32>,
-    /// Give new connections to the client's own host, while a backend there is ready; `=false` turns it off
+    /// Prefer ready backends on the client's own host; `=false` disables this
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     prefer_local: Option<bool>,
-    /// An additional DNS name to add; repeat for more
+    /// A DNS alias to add (repeatable)
     #[arg(long, value_name = "NAME")]
     alias_add: Vec<String>,
-    /// An additional DNS name to remove; repeat for more
+    /// A DNS alias to remove (repeatable)
     #[arg(long, value_name = "NAME")]
     alias_rm: Vec<String>,
     #[arg(long, value_name = PUBLISH_VALUE_NAME, value_parser = ports)]
     #[arg(help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
     publish_add: Vec<PublishSpec>,
-    /// A published port to close, by the port at the endpoints; of 443:8443, only 8443 counts; repeat for more
+    /// Unpublish by container port, such as 8443 for the mapping 443:8443 (repeatable)
     #[arg(long, value_name = "TARGET[/PROTOCOL]", value_parser = targets)]
     publish_rm: Vec<UnpublishSpec>,
-    /// An endpoint's weight in the service's traffic; 0 means none; repeat for more
+    /// An endpoint's load-balancing weight; 0 means no traffic (repeatable)
     #[arg(long, value_name = "ENDPOINT=N", value_parser = parse::weight)]
     weight: Vec<(String, u16)>,
     #[command(flatten)]
@@ -229,8 +228,8 @@ impl ServiceCreateArgs {
         // --name NAME IMAGE`, where the positional argument is an image.
         if let (Some(image), Some(name)) = (&self.name, &self.name_option) {
             bail!(
-                "vxmesh starts no containers: leave {image:?} out, and add running ones with `vxmesh attach NETWORK \
-                 --pid PID --service {name}`"
+                "vxmesh does not start containers: omit {image:?}, and add running containers with `vxmesh attach \
+                 NETWORK --pid PID --service {name}`"
             );
         }
 

@@ -12,15 +12,15 @@ use crate::host::os::socket_file;
 
 /// Serve a virtual machine's TAP on a Unix socket
 ///
-/// For hypervisors that take no TAP but connect to a socket, such as libkrun, or QEMU with `-netdev stream`. Serves one
-/// VM at a time until the endpoint is detached. Restarts of the daemon do not matter.
+/// Use this for hypervisors that connect to a socket instead of a TAP, such as libkrun, or QEMU with `-netdev stream`.
+/// The command serves one VM at a time until the endpoint is detached. It keeps running when the daemon restarts.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh attach web --tap vm0
   vxmesh tap-socket vm0 /run/vm0.sock")]
 pub(in crate::cli) struct TapSocketArgs {
-    /// The TAP that `vxmesh attach --tap` has made
+    /// The TAP created by `vxmesh attach --tap`
     #[arg(value_name = "IFNAME")]
     tap: String,
     /// The socket that the hypervisor connects to
@@ -31,13 +31,13 @@ pub(in crate::cli) struct TapSocketArgs {
 impl TapSocketArgs {
     pub(in crate::cli) fn run(self) -> anyhow::Result<()> {
         if if_nametoindex(self.tap.as_str()).is_err() {
-            bail!("there is no TAP {0}: `vxmesh attach NETWORK --tap {0}` makes it", self.tap);
+            bail!("there is no TAP {0}: create it with `vxmesh attach NETWORK --tap {0}`", self.tap);
         }
         let monitor = VmSocketBridge::open(&self.tap)?;
         let path = self.path.display();
         let (listener, _file) =
-            socket_file::listen(&self.path, None).with_context(|| format!("cannot listen at {path}"))?;
-        output::print(&format!("{} is at {path}\n", self.tap))?;
+            socket_file::listen(&self.path, None).with_context(|| format!("cannot listen on {path}"))?;
+        output::print(&format!("{} is available at {path}\n", self.tap))?;
         monitor.serve(&listener).with_context(|| format!("cannot serve {path}"))
     }
 }

@@ -27,12 +27,14 @@ const TOP_HEADER: [&str; 7] = ["NAME", "NODE", "SENT/S", "RECV/S", "TOTAL", "CON
 /// The five columns of numbers, and the gaps between all columns.
 const COUNTERS_WIDTH: usize = 6 + 6 + 6 + 5 + 7 + 6 * 3;
 
-/// Show the containers of all hosts by their traffic, live
+/// Show live traffic for containers on all hosts
 ///
-/// SENT/S and RECV/S are payload bytes in the last second, and TOTAL is their sum since the attach or the daemon's
-/// start. CONNS are the open connections. REFUSED counts the container's failed connections of the last minute. A
-/// terminal redraws the table each second, until q or Ctrl-C. Pipes get the table once. JSON is printed once, and also
-/// lists who talks to whom; it has an entry for each network of a container.
+/// SENT/S and RECV/S are payload bytes in the last second. TOTAL counts both directions since the container was
+/// attached or the daemon started. CONNS counts open connections, and REFUSED counts the connections that failed in the
+/// last minute.
+///
+/// On a terminal, the table refreshes every second until you press q or Ctrl-C. Piped output and JSON are printed once.
+/// JSON has one entry per container and network, and also lists who talks to whom.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -40,7 +42,7 @@ Examples:
   vxmesh top --no-stream
   vxmesh top --format json | jq '.links[0]'")]
 pub(in crate::cli) struct TopArgs {
-    /// Print the table once, also on a terminal
+    /// Print the table once, even on a terminal
     #[arg(long)]
     no_stream: bool,
     #[command(flatten)]
@@ -88,7 +90,7 @@ fn screen(traffic: &TrafficReport, (width, height): (usize, usize)) -> String {
     let room = height.saturating_sub(2 + footer.len());
     if rows.len() > room {
         let rest = rows.drain(room.saturating_sub(1)..).count();
-        footer.insert(0, format!("and {rest} more: --no-stream shows all"));
+        footer.insert(0, format!("and {rest} more: --no-stream shows all of them"));
     }
     table(&rows, Some(width)) + &output::lines(footer)
 }

@@ -7,12 +7,12 @@ use crate::api::{self, Verification};
 use crate::cli::output::{self, FormatArg};
 use crate::client::{Client, path};
 
-/// Show that nobody on the underlay can read, replay or forge an encrypted network's frames
+/// Verify that an encrypted network's frames cannot be read, replayed or forged on the underlay
 ///
-/// Sends marked frames to the other hosts of the network, which send them back, and captures the underlay meanwhile.
-/// Then replays the captured frames, and sends modified and plaintext ones, both to this host and to the others: none
-/// may get through. Exits with status 1 if one does. Needs an endpoint of the network here and on another host, and
-/// CAP_NET_RAW.
+/// Exchanges marked frames with the network's other hosts while capturing the underlay. Then sends replayed, modified
+/// and plaintext frames to each of those hosts and to this one. Exits with status 1 if any get through.
+///
+/// Requires CAP_NET_RAW. The network needs endpoints on this host and at least one other host.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -21,7 +21,7 @@ Examples:
 pub(in crate::cli) struct NetworkVerifyArgs {
     /// Name, id or unique id prefix
     network: String,
-    /// With this host only: name, id or unique id prefix
+    /// Test only with this host (name, id or unique id prefix)
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     #[command(flatten)]
@@ -35,7 +35,11 @@ impl NetworkVerifyArgs {
         let found: Verification = output::with_progress("Verifying", || client.post(&at, &request))?;
         self.output.show(&found, &table(&found))?;
         if !found.passed {
-            bail!("network {} did not pass: look at `vxmesh status`, and do not trust it until it does", found.network);
+            bail!(
+                "network {} did not pass verification: check `vxmesh status`, and do not trust the network until it \
+                 passes",
+                found.network
+            );
         }
         Ok(())
     }

@@ -8,10 +8,10 @@ use crate::api;
 use crate::cli::output::{self, row};
 use crate::client::{Client, path};
 
-/// Show the versions of this command and of the daemon, and the cluster's level
+/// Show the client and daemon versions, and the cluster level
 ///
-/// The level is the lowest version that a node of the cluster runs. Without a daemon, the command
-/// prints its own version and fails; `vxmesh --version` asks no daemon.
+/// The cluster level is the lowest version that any host runs. Without a daemon, the command prints the client version
+/// and fails; `vxmesh --version` needs no daemon.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -8,11 +8,10 @@ use crate::cli::args::parse;
 use crate::cli::output::{self, FormatArg};
 use crate::client::{Client, path};
 
-/// Join foreign VXLAN endpoints to a network
+/// Connect foreign VXLAN endpoints to a network
 ///
-/// A foreign VTEP is a Linux vxlan device, Open vSwitch or a hardware switch that
-/// sends VXLAN with the network's VNI to this host. Frames to unknown destinations,
-/// ARP and broadcast go to it too, and MACs are learned from it.
+/// A foreign VTEP is a Linux vxlan device, Open vSwitch or hardware switch that sends VXLAN with the network's VNI to
+/// this host. vxmesh learns MAC addresses from the VTEP, and floods ARP, broadcast and unknown unicast frames to it.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -26,7 +25,7 @@ Examples:
   vxmesh vtep add web 192.0.2.9
   vxmesh vtep add web fd00::9")]
     Add(VtepArgs),
-    /// Remove a foreign VTEP from a network, and the FDB entries learned from it
+    /// Remove a foreign VTEP and its learned FDB entries from a network
     #[command(alias = "remove")]
     #[command(after_help = "\
 Examples:

@@ -16,8 +16,8 @@ use crate::host::config::LogFormat;
 
 /// Run the edge process, the proxy for egress and published ports
 ///
-/// The daemon starts this process and sends it orders. Connections outlive the daemon. The process drops all
-/// privileges, and exits when nobody needs it. The socket's file stays then, and the next start replaces it.
+/// The daemon starts and controls this process, so that connections survive daemon restarts. The process drops all
+/// privileges and exits when no longer needed. Its leftover socket file is replaced on the next start.
 #[derive(Debug, Args)]
 #[command(
     hide = true,
@@ -26,13 +26,13 @@ Examples:
   vxmesh edge --socket /run/vxmesh/edge.sock"
 )]
 pub(in crate::cli) struct EdgeArgs {
-    /// Run as this user [default: vxmesh-edge, or else an id that no user has]
+    /// Run as this user [default: vxmesh-edge, or an unused id]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// How to write the log
+    /// The log format
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t = LogFormat::Text)]
     log_format: LogFormat,
-    /// Take over from the old edge process, which is at the other end of the standard input
+    /// Take over from the old edge process, which is connected to stdin
     #[arg(long)]
     take_over: bool,
 }
@@ -42,7 +42,7 @@ impl EdgeArgs {
     pub(in crate::cli) fn run(self, socket: Option<PathBuf>, verbose: u8) -> anyhow::Result<()> {
         sighup::ignore()?;
         log::start(verbose, "info", self.log_format);
-        let socket = socket.context("the edge process needs a control socket: give --socket PATH")?;
+        let socket = socket.context("the edge process needs a control socket: pass --socket PATH")?;
 
         let kernel = uname()?;
         let distrust = workers::gso_distrust(&kernel.release().to_string_lossy());

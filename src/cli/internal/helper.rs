@@ -10,10 +10,10 @@ use crate::cli::output::log;
 use crate::host::config::LogFormat;
 use crate::root_helper;
 
-/// Do for a daemon with --user the few things that need root
+/// Perform privileged operations for a daemon running with --user
 ///
-/// The daemon starts this process before it gives up root. The standard input is the socket on which it sends requests.
-/// The process exits with the daemon.
+/// The daemon starts this process before dropping root, and sends requests over the socket on stdin. The process exits
+/// with the daemon.
 #[derive(Debug, Args)]
 #[command(
     hide = true,
@@ -22,7 +22,7 @@ Examples:
   vxmesh daemon --user vxmesh"
 )]
 pub(in crate::cli) struct HelperArgs {
-    /// How to write the log
+    /// The log format
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t = LogFormat::Text)]
     log_format: LogFormat,
 }
@@ -32,6 +32,6 @@ impl HelperArgs {
         log::start(verbose, "warn", self.log_format);
         let daemon = stdin().as_fd().try_clone_to_owned()?;
         root_helper::run(daemon.into(), self.log_format)
-            .context("the root helper needs a daemon at its standard input: run `vxmesh daemon --user NAME`")
+            .context("the root helper must be started by a daemon: run `vxmesh daemon --user NAME`")
     }
 }

@@ -10,10 +10,10 @@ use super::sighup;
 use crate::engine::docker::context;
 use crate::host::process::fd_store;
 
-/// Hold this host's interfaces and sockets until the next daemon takes them
+/// Keep this host's interfaces and sockets open for the next daemon
 ///
-/// Each daemon starts this process. The standard input is the socket to which the next daemon connects. Without one,
-/// the process exits ten seconds after its daemon.
+/// Each daemon starts this process. The next daemon connects to the socket on stdin. If no daemon connects, the process
+/// exits ten seconds after its own daemon exits.
 #[derive(Debug, Args)]
 #[command(
     hide = true,
@@ -22,7 +22,7 @@ Examples:
   systemctl restart vxmesh"
 )]
 pub(in crate::cli) struct HoldArgs {
-    /// Serve the socket of Docker's context instead, also while no daemon runs
+    /// Only serve the Docker context's socket, even while no daemon is running
     #[arg(long)]
     listener: bool,
 }
@@ -31,11 +31,11 @@ impl HoldArgs {
     pub(in crate::cli) fn run(self) -> anyhow::Result<()> {
         sighup::ignore()?;
         if self.listener {
-            return context::process::run().context("cannot serve the socket of Docker's context");
+            return context::process::run().context("cannot serve the Docker context's socket");
         }
 
         // The daemon executes /proc/self/exe, so the process would be named "exe".
-        rustix::thread::set_name(fd_store::HOLDER_NAME).context("cannot name the process")?;
+        rustix::thread::set_name(fd_store::HOLDER_NAME).context("cannot set the process name")?;
         fd_store::hold(stdin().as_fd()).context("cannot keep TAPs and sockets open for the next daemon")
     }
 }

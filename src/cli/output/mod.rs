@@ -35,7 +35,7 @@ pub(super) enum OutputFormat {
 /// The option of every verb that prints a table unless told otherwise.
 #[derive(Debug, Args)]
 pub(super) struct FormatArg {
-    /// How to print
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Table, value_name = "FORMAT")]
     #[arg(default_value_if("json", "true", "json"))]
     pub(super) format: OutputFormat,

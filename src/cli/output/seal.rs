@@ -7,7 +7,7 @@ use crate::cli::output;
 /// The ciphers that this host offers.
 pub(in crate::cli) fn ciphers(encrypted: &api::Encrypted) -> TableRows {
     let ciphers = encrypted.ciphers.iter();
-    ciphers.map(|cipher| row([&cipher.name, &format!("{} ns for a full packet", cipher.nanoseconds)])).collect()
+    ciphers.map(|cipher| row([&cipher.name, &format!("{} ns per full-size packet", cipher.nanoseconds)])).collect()
 }
 
 /// Encrypted networks with their traffic, and the hosts that they do not reach.

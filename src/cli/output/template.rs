@@ -32,7 +32,7 @@ struct FieldPath(Vec<String>);
 impl Template {
     pub(in crate::cli) fn parse(text: &str) -> Result<Template, String> {
         if text.starts_with("table ") {
-            return Err("a template cannot begin with `table`: pipe it to `column -t`".into());
+            return Err("a template cannot begin with `table`: pipe the output to `column -t`".into());
         }
         // As in Docker, because shells do not expand these within quotes.
         let text = text.replace("\\t", "\t").replace("\\n", "\n");
@@ -45,7 +45,7 @@ impl Template {
         let mut nodes = Vec::new();
         while let Some((text, after)) = rest.split_once("{{") {
             nodes.push(TemplateNode::Text(text.to_owned()));
-            let (action, after) = after.split_once("}}").ok_or("a {{ lacks its }}")?;
+            let (action, after) = after.split_once("}}").ok_or("a {{ is missing its closing }}")?;
             *rest = after;
 
             let words: Vec<_> = action.split_whitespace().collect();
@@ -63,7 +63,7 @@ impl Template {
         }
 
         if depth > 0 {
-            return Err("a {{range}} lacks its {{end}}".into());
+            return Err("a {{range}} is missing its {{end}}".into());
         }
         nodes.push(TemplateNode::Text((*rest).to_owned()));
         Ok(Template(nodes))
@@ -158,8 +158,8 @@ mod tests {
     fn the_rest_of_gos_templates_is_refused() {
         let deep = "{{range .}}".repeat(10_000);
         for (template, reason) in [
-            ("{{.Name", "lacks its }}"),
-            ("{{range .A}}", "lacks its {{end}}"),
+            ("{{.Name", "is missing its closing }}"),
+            ("{{range .A}}", "is missing its {{end}}"),
             ("{{end}}", "{{end}} is not supported"),
             ("{{if .A}}x{{end}}", "{{if .A}} is not supported"),
             ("{{Name}}", "not supported"),

@@ -82,7 +82,7 @@ pub(in crate::cli) fn wrapped(text: &str, width: usize) -> Vec<String> {
 /// The warnings about hosts whose data is missing although they are not `away`, and `others`.
 pub(in crate::cli) fn warnings(missing: &[MissingNode], away: &[String], others: &[String]) -> Vec<String> {
     let failed = missing.iter().filter(|missing| !away.contains(&missing.node_name));
-    let missing = failed.map(|missing| format!("without {}: {}", missing.node_name, missing.reason));
+    let missing = failed.map(|missing| format!("no data from {}: {}", missing.node_name, missing.reason));
     missing.chain(others.iter().cloned()).map(|text| output::escape_control(&format!("warning: {text}"))).collect()
 }
 

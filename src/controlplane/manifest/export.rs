@@ -30,10 +30,10 @@ struct LeftOut {
 impl LeftOut {
     fn into_warnings(self) -> Vec<String> {
         let reasons = [
-            (self.of_swarm, "Docker's Swarm creates them"),
-            (self.name_conflicts, "others have the same names; remove one of each"),
-            (self.of_containers, "they go with their container; rules for a label stay"),
-            (self.pending, "they have not reached this host; export again"),
+            (self.of_swarm, "they are created by Docker Swarm"),
+            (self.name_conflicts, "their names are not unique; remove the duplicates"),
+            (self.of_containers, "they are tied to a single container; use rules for a label instead"),
+            (self.pending, "they have not reached this host yet; export again"),
         ];
         let reasons = reasons.into_iter().filter(|(objects, _)| !objects.is_empty());
         reasons.map(|(objects, why)| format!("left out: {}: {why}", listed(objects))).collect()

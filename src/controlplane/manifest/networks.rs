@@ -26,7 +26,7 @@ pub(super) fn step(
         return Ok(Some(ManifestStep::CreateNetwork(request(name, spec), Vec::new())));
     };
     if old.name != name {
-        return Err(Refusal::Conflict(format!("it exists as {}: write the name as it is there", old.name)));
+        return Err(Refusal::Conflict(format!("it already exists as {}: use exactly that spelling", old.name)));
     }
     check_immutable(tables, old, spec)?;
 
@@ -107,7 +107,8 @@ fn check_immutable(tables: &Tables, old: &NetworkRecord, spec: &NetworkSpec) -> 
         return Ok(());
     }
     Err(Refusal::Conflict(format!(
-        "this cannot be changed in place: {}; keep what it has, or remove it first with `vxmesh network rm {}`",
+        "cannot be changed in place: {}; keep the current settings, or remove the network first with `vxmesh network \
+         rm {}`",
         changes.join(", "),
         old.name
     )))

@@ -136,7 +136,10 @@ fn step_obstacle(node: &NodeState, now: Now, step: &ManifestStep, after: &Manife
         ManifestStep::RemoveNetwork(id) => {
             let (holder, endpoint) = node.machine.hidden_endpoints(now, id).next()?;
             let holder = node.machine.name_of(&holder);
-            Some(format!("it is in use by {} on host {holder}, which does not answer: keep it for now", endpoint.name))
+            Some(format!(
+                "it is in use by {} on host {holder}, which does not answer: keep the network for now",
+                endpoint.name
+            ))
         }
         _ => None,
     }
@@ -146,7 +149,7 @@ fn step_obstacle(node: &NodeState, now: Now, step: &ManifestStep, after: &Manife
 fn rule_change_obstacle(node: &NodeState, change: &SubjectChange) -> Option<String> {
     let tables = &node.tables;
     if find_subject(tables, &change.subject).is_ok_and(|subject| tables.awaits_rules(&subject)) {
-        return Some("some of them have not reached this host: try again".to_owned());
+        return Some("some of them have not reached this host yet: try again".to_owned());
     }
 
     // Rules can always be removed.
@@ -356,7 +359,7 @@ impl<'a> Planner<'a> {
         if request.prune
             && let Some(name) = spec.networks.iter().find(|name| !is_among(request.manifest.networks.keys(), name))
         {
-            let why = format!("its network {name:?} is not among the networks, and would be pruned: add it");
+            let why = format!("its network {name:?} is not listed in the file and would be pruned: add it to the file");
             return Err(Refusal::Invalid(why));
         }
         Ok(())
@@ -392,8 +395,8 @@ impl<'a> Planner<'a> {
             let kept = listed(rules.unwanted(self.tables(), &subject).map(Rule::to_string));
             if !prune && !kept.is_empty() {
                 let warning =
-                    format!("{name} differs from the file, since it keeps \"{kept}\": give --prune to remove");
-                self.warnings.push(warning + " what the file lacks");
+                    format!("{name} differs from the file because it still has \"{kept}\": use --prune to remove");
+                self.warnings.push(warning + " anything that is not in the file");
             }
 
             if let Some(change) = rules.change(self.tables(), &subject, prune) {
@@ -440,7 +443,9 @@ impl<'a> Planner<'a> {
         let tables = self.tables();
         let subject = find_subject(tables, subject)?;
         if is_pruned_subject(self.request, tables, &subject) {
-            return Err(Refusal::Invalid("it is not among the networks, and would be pruned: add it".to_owned()));
+            return Err(Refusal::Invalid(
+                "the network is not listed in the file and would be pruned: add it to the file".to_owned(),
+            ));
         }
 
         let old = tables.rules_of(&subject);

@@ -15,13 +15,15 @@ pub(super) fn find_subject(tables: &Tables, text: &str) -> Result<Subject, Refus
     if text.contains('=') {
         return match text.parse().map_err(Refusal::Invalid)? {
             Target { peer: Peer::Label(key, value), ports: Ports::ALL } => Ok(Subject::Label(key, value)),
-            _ => Err(Refusal::Invalid("a subject has no port: write it behind the targets".to_owned())),
+            _ => Err(Refusal::Invalid("a subject cannot have a port: put the port after each target".to_owned())),
         };
     }
 
     let subject = find_service_or_network(tables, text)?;
     if !is_exported(tables, &subject) {
-        return Err(Refusal::Conflict("it belongs to Docker's Swarm: name a label of its containers".to_owned()));
+        return Err(Refusal::Conflict(
+            "it belongs to Docker's Swarm: use one of its containers' labels as the subject".to_owned(),
+        ));
     }
     Ok(subject)
 }
@@ -35,15 +37,14 @@ fn find_service_or_network(tables: &Tables, text: &str) -> Result<Subject, Refus
         (Some(service), None) => Ok(Subject::Service(service.id)),
         (None, Some(network)) => Ok(Subject::Network(network.id)),
         (Some(_), Some(_)) => {
-            let why = format!("a service and a network have this name: write service:{name} or network:{name}");
+            let why = format!("both a service and a network have this name: use service:{name} or network:{name}");
             Err(Refusal::Conflict(why))
         }
         (None, None) if matches!(kind, "service" | "network") => {
-            Err(Refusal::NotFound(format!("there is no {kind} {name:?}: add it, or name another")))
+            Err(Refusal::NotFound(format!("there is no {kind} {name:?}: add it, or use a different name")))
         }
         (None, None) => Err(Refusal::NotFound(format!(
-            "{text:?} is no service or network: write service:NAME, network:NAME, or for containers a label, \
-             KEY=VALUE"
+            "{text:?} is not a service or network: use service:NAME, network:NAME, or a container label as KEY=VALUE"
         ))),
     }
 }

@@ -53,7 +53,7 @@ impl ServiceChange {
         let old = named(tables, name)?;
         // The lookup ignores case, but the manifest must spell the name exactly.
         if let Some(old) = old.filter(|old| old.name != name) {
-            return Err(Refusal::Conflict(format!("it exists as {}: write the name as it is there", old.name)));
+            return Err(Refusal::Conflict(format!("it already exists as {}: use exactly that spelling", old.name)));
         }
         if old.is_some_and(|old| is_of_swarm(tables, old)) {
             return Err(Refusal::Conflict("it belongs to Docker's Swarm: use `docker service update`".to_owned()));
@@ -126,17 +126,19 @@ fn network_ids(tables: &Tables, names: &[String]) -> Result<Vec<Id>, Refusal> {
     let mut ids = Vec::new();
     for name in names {
         let Some(network) = networks::named(tables, name) else {
-            return Err(Refusal::NotFound(format!("there is no network {name:?}: add it, or name another")));
+            return Err(Refusal::NotFound(format!("there is no network {name:?}: add it, or use a different network")));
         };
         if network.allocator == AddressAllocator::Engine {
-            return Err(Refusal::Conflict(format!("network {name} belongs to Docker's Swarm: name another")));
+            return Err(Refusal::Conflict(format!(
+                "network {name} belongs to Docker's Swarm: use a different network"
+            )));
         }
         if !ids.contains(&network.id) {
             ids.push(network.id);
         }
     }
     if ids.is_empty() {
-        return Err(Refusal::Invalid("a service is on at least one network: name one in `networks`".to_owned()));
+        return Err(Refusal::Invalid("a service needs at least one network: list one in `networks`".to_owned()));
     }
     Ok(ids)
 }
@@ -237,7 +239,7 @@ fn number_in_auto_range(port: &Published) -> Option<(Protocol, u16)> {
 fn expand(ranges: &[PortRange]) -> Result<Vec<Published>, Refusal> {
     Published::check_count(ranges.iter().map(|range| usize::from(range.count)).sum())?;
     let ports = ranges.iter().flat_map(|range| (0..range.count).map(move |offset| shifted(&range.first, offset)));
-    ports.collect::<Option<_>>().ok_or_else(|| Refusal::Invalid("a range of ports goes past 65535".to_owned()))
+    ports.collect::<Option<_>>().ok_or_else(|| Refusal::Invalid("a port range goes past 65535".to_owned()))
 }
 
 /// The port `offset` after `first`. `None` if a number overflows.

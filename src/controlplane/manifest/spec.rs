@@ -12,7 +12,7 @@ use vxmesh_datapath::wire::vxlan::Vni;
 use crate::node::given;
 use crate::tables::{Health, Mode, PortRange};
 
-/// Networks, services and rules, by name. A manifest has no ids, so it fits any cluster.
+/// Networks, services and rules, by name. A manifest has no ids, so it works on any cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -26,7 +26,7 @@ pub struct Manifest {
     pub rules: BTreeMap<String, Vec<RuleSpec>>,
 }
 
-/// A network as it should be. A field that is left out gets its default in a new network, and otherwise stays.
+/// A network's desired state. Omitted fields use their defaults in a new network, and are otherwise left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -36,7 +36,7 @@ pub struct NetworkSpec {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub subnets: Vec<IpNet>,
-    /// The router's address in some of the subnets; the first address in the others.
+    /// The gateway addresses. A subnet without one uses its first address.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<IpAddr>,
     /// The part of a subnet from which addresses are allocated.
@@ -49,10 +49,10 @@ pub struct NetworkSpec {
     /// The MTU; by default the largest that fits the underlay.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
-    /// Whether the network is closed to the outside and to the hosts.
+    /// Whether the network is isolated from external networks and from the hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub internal: Option<bool>,
-    /// Whether frames leave a host only encrypted.
+    /// Whether traffic between hosts is encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
     /// Whether broadcast and multicast are flooded.
@@ -63,36 +63,36 @@ pub struct NetworkSpec {
     pub labels: Option<BTreeMap<String, String>>,
 }
 
-/// A service as it should be. A field that is left out gets its default in a new service, and otherwise stays.
+/// A service's desired state. Omitted fields use their defaults in a new service, and are otherwise left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct ServiceSpec {
-    /// The names of all its networks; at least one.
+    /// The names of all the service's networks; at least one.
     pub networks: Vec<String>,
-    /// The records that DNS has for the service's name.
+    /// What the service's name resolves to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<Mode>,
     /// How an endpoint is chosen for a new flow.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduler: Option<Scheduler>,
-    /// The timeout of client affinity, in seconds; `null` for no affinity.
+    /// The client affinity timeout, in seconds; `null` for no affinity.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "given")]
     pub affinity: Option<Option<u32>>,
     /// The health check; `null` for none.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "given")]
     pub health: Option<Option<Health>>,
-    /// How long a detach waits for running flows to end, in seconds.
+    /// How long a detach waits for open flows to finish, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<u32>,
-    /// Whether each host gives new flows to its own backends, while one of them is ready.
+    /// Whether each host sends new flows to its local backends, if any are ready.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefer_local: Option<bool>,
-    /// All further names.
+    /// All aliases.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aliases: Option<Vec<String>>,
-    /// All published ports. One without a number keeps the number that it has.
+    /// All published ports. If the published port number is omitted, the current one is kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub published: Option<Vec<PortRange>>,
 }
@@ -103,9 +103,9 @@ pub struct ServiceSpec {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ManifestRequest {
-    /// What should exist.
+    /// The desired state.
     pub manifest: Manifest,
-    /// Also remove what an export has and the manifest has not.
+    /// Also remove exportable objects that are not in the manifest.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prune: bool,
 }
@@ -115,44 +115,44 @@ pub struct ManifestRequest {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ManifestExport {
-    /// Fields that have their default are left out.
+    /// The manifest. Fields with default values are omitted.
     pub manifest: Manifest,
-    /// What a manifest cannot have, such as the services of Docker's Swarm: a sentence each.
+    /// Warnings about objects that cannot be exported, such as Docker Swarm services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
-/// What a manifest has changed, or would change.
+/// What a manifest changed, or would change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ManifestOutcome {
-    /// The export before.
+    /// The exported state before the change.
     pub before: Manifest,
-    /// The export afterwards. After a check, it lacks the subnets and VNIs that are yet to be chosen.
+    /// The exported state after the change. A check omits subnets and VNIs that have not been allocated yet.
     pub after: Manifest,
-    /// The manifest's rules, spelt as in an export.
+    /// The manifest's rules, in canonical form.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rules: BTreeMap<String, Vec<RuleSpec>>,
-    /// Only after a check: why the manifest cannot be applied.
+    /// Why the manifest cannot be applied. Only set by a check.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<ManifestRefusal>,
-    /// What may need attention, a sentence each.
+    /// Warnings, one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// What the rules close and open, a sentence each. A check has only the notes on the rules' text.
+    /// Notes on what the rules block and allow. A check only returns notes about how the rules are written.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
 
-/// Why one object cannot be as a manifest says.
+/// Why one object in a manifest cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ManifestRefusal {
     /// `network NAME`, `service NAME` or `rules of SUBJECT`.
     pub object: String,
-    /// The problem, and what to do: one sentence.
+    /// One sentence that describes the problem and its fix.
     pub message: String,
 }
 

@@ -219,8 +219,8 @@ impl NodeState {
             return Ok(());
         };
         Err(Refusal::Conflict(format!(
-            "address {ip} is taken by endpoint {} on host {host}, which does not answer: choose another, or \
-             remove the host with `vxmesh node rm {}` if it is lost for good",
+            "address {ip} is taken by endpoint {} on host {host}, which does not answer: choose another address, or \
+             remove the host with `vxmesh node rm {}` if it is permanently lost",
             endpoint.name,
             shell_word(&host)
         )))

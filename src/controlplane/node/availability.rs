@@ -38,7 +38,7 @@ impl NodeState {
 
     /// Fails if a member would go on sending new flows to a drained node.
     pub fn check_can_drain(&self) -> Result<(), Refusal> {
-        self.machine.check_level(Release::WITH_NODE_DRAIN, "draining a node").map_err(Refusal::Conflict)
+        self.machine.check_level(Release::WITH_NODE_DRAIN, "draining a host").map_err(Refusal::Conflict)
     }
 
     pub fn is_drained(&self, node: NodeId) -> bool {

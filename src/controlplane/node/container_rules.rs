@@ -130,7 +130,8 @@ impl NodeState {
     pub(super) fn complete_rules(&self, id: Id, name: &str) -> Result<&[Rule], Refusal> {
         if self.tables.awaits_rules(&Subject::Endpoint(id)) {
             return Err(Refusal::Conflict(format!(
-                "the rules of {name} have not reached this host: try again, or drop them with `vxmesh detach {name}`"
+                "the rules for {name} have not reached this host yet: try again, or drop them with `vxmesh detach \
+                 {name}`"
             )));
         }
         Ok(self.tables.rules_of(&Subject::Endpoint(id)))

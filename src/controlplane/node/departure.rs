@@ -35,12 +35,12 @@ impl LeaveAttempt {
     pub fn begin(node: &mut NodeState, now: Now) -> Result<LeaveAttempt, Refusal> {
         node.check_idle()?;
         if node.machine.replica().members().count() < 2 {
-            let why = "this host is a member of no cluster but its own";
+            let why = "this host is the only member of its cluster";
             return Err(Refusal::Conflict(why.to_owned()));
         }
         let (to_ask, why) = match node.machine.leave_request(now) {
             Ok(_) => {
-                (node.machine.heirs().into(), "no member is up that could take over its address ranges".to_owned())
+                (node.machine.heirs().into(), "no other member is available to take over its address ranges".to_owned())
             }
             Err(why) => (VecDeque::new(), why),
         };
@@ -105,8 +105,8 @@ impl LeaveAttempt {
         }
         node.machine.stay(now);
         Err(Refusal::Conflict(format!(
-            "this host cannot leave in good order: {}; --force leaves all the same, and its ranges are lost until \
-             `vxmesh node rm NODE` on a member",
+            "this host cannot leave cleanly: {}; use --force to leave anyway, then run `vxmesh node rm NODE` on a \
+             member to free this host's address ranges",
             self.why
         )))
     }
@@ -118,7 +118,7 @@ impl NodeState {
         match self.tables.endpoints().filter(|e| e.holder == EndpointLocation::Here).count() {
             0 => Ok(()),
             n => Err(Refusal::Conflict(format!(
-                "this host holds {n} endpoint{}, which would lose {} network: run `vxmesh detach --all` first",
+                "this host has {n} endpoint{}, which would lose {} network: run `vxmesh detach --all` first",
                 if n == 1 { "" } else { "s" },
                 if n == 1 { "its" } else { "their" }
             ))),

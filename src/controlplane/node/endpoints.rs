@@ -81,7 +81,7 @@ impl NodeState {
         self.check_many_ports(&ports)?;
         let here = self.tables.local_ports();
         if let Some((port, holder)) = ports.iter().find_map(|p| Some((p, here.holder(p)?))) {
-            let why = format!("port {port} is published by {holder} already: choose another");
+            let why = format!("port {port} is already published by {holder}: choose another");
             return Err(Refusal::Conflict(why));
         }
         self.tables.assign_local_ports(&mut ports)?;
@@ -138,7 +138,7 @@ impl NodeState {
         made: impl FnOnce(&mut Attachment),
     ) -> Result<(), Refusal> {
         if !self.attachments.contains_key(&endpoint.id) {
-            let why = "the endpoint was released while it was attached";
+            let why = "the endpoint was released while it was being attached";
             return Err(Refusal::Conflict(why.to_owned()));
         }
         self.replace_orphans(now, &mut endpoint, &mut given)?;
@@ -181,7 +181,7 @@ impl NodeState {
         if !service.is_on(network) {
             let network = &self.tables.network(&network.to_string())?.name;
             return Err(Refusal::Conflict(format!(
-                "service {} is not on network {network}: take it there with {}",
+                "service {} is not on network {network}: add it with {}",
                 service.name,
                 service.command_to_join(network)
             )));
@@ -193,5 +193,5 @@ impl NodeState {
 
 /// The error for an interface name that already exists in the sandbox.
 pub fn interface_exists(ifname: &str) -> Refusal {
-    Refusal::Conflict(format!("the sandbox has an interface {ifname} already: choose another name with --ifname"))
+    Refusal::Conflict(format!("the sandbox already has an interface {ifname}: choose another name with --ifname"))
 }

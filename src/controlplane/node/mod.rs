@@ -230,5 +230,5 @@ impl NodeState {
 
 /// The message on a host that the node `by` has removed from the cluster.
 pub fn removal_notice(by: &str) -> String {
-    format!("this host was removed from the cluster by {by}: run `vxmesh cluster leave` to start afresh")
+    format!("this host was removed from the cluster by {by}: run `vxmesh cluster leave` to start over")
 }

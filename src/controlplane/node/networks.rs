@@ -14,7 +14,7 @@ use crate::cluster::allocate::subnets_to_own;
 use crate::cluster::entry::EntryKey;
 use crate::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal, check_list_lengths, shell_word};
 
-/// A change of a network. Fields that are left out change nothing.
+/// Changes to a network. Omitted fields are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -23,10 +23,10 @@ pub struct NetworkUpdate {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub subnets_add: Vec<IpNet>,
-    /// The router's address in each new subnet; the subnet's first address if not given.
+    /// The gateway address of each new subnet. Defaults to the subnet's first address.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<IpAddr>,
-    /// Labels to add, or to replace.
+    /// Labels to add or replace.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels_add: BTreeMap<String, String>,
     /// The keys of labels to remove.
@@ -88,7 +88,8 @@ impl NodeState {
         let mut network = self.tables.network(&id.to_string())?.clone();
         if network.allocator == AddressAllocator::Engine {
             return Err(Refusal::Conflict(format!(
-                "network {} belongs to a container engine, which keeps its subnets and labels: create another network",
+                "network {} belongs to a container engine, which manages its subnets and labels: create another \
+                 network",
                 network.name
             ))
             .into());
@@ -147,8 +148,8 @@ impl NodeState {
         let Some((node, endpoint)) = hidden.next() else { return Ok(()) };
         let host = self.machine.name_of(&node);
         Err(Refusal::Conflict(format!(
-            "network {} is in use by {} on host {host}, which does not answer: detach it when that host is \
-             back, wait until it has been away for a day, or remove it with `vxmesh node rm {}`",
+            "network {} is in use by {} on host {host}, which does not answer: detach the endpoint when the host is \
+             back, wait until the host has been down for a day, or remove it with `vxmesh node rm {}`",
             network.name,
             endpoint.name,
             shell_word(&host)
@@ -197,7 +198,7 @@ impl NodeState {
         match others.find(|id| machine.replica().node(id).is_some_and(|node| node.vtep == vtep)) {
             None => Ok(()),
             Some(id) => Err(Refusal::Conflict(format!(
-                "{vtep} belongs to host {} of this cluster, which carries the network already: name a host \
+                "{vtep} belongs to host {}, which is in this cluster and already has the network: specify a host \
                  outside the cluster",
                 machine.name_of(&id)
             ))),

@@ -158,7 +158,8 @@ impl<T, F: FnMut(&mut NodeState, Now) -> IpamResult<T>> Allocation<F> {
             RangeRequest::Exactly(_) => MAX_EXACT_RANGE_REQUESTS,
         };
         if self.transfers.get(&shortage.resource).is_some_and(|transfers| *transfers >= limit) {
-            let why = "cannot allocate: concurrent requests used up each new range; try again".to_owned();
+            let why =
+                "cannot allocate: concurrent requests keep using up this host's free ranges; try again".to_owned();
             return Err(Refusal::Conflict(why));
         }
         Ok(())
@@ -217,10 +218,10 @@ fn no_range_transferred(node: &NodeState, asked: &BTreeMap<NodeId, AskedPeer>) -
         quotes.push(format!("{}: {}", node.machine.name_of(id), peer.answer));
     }
 
-    let answers = if quotes.is_empty() { "none could be asked".to_owned() } else { quotes.join("; ") };
+    let answers = if quotes.is_empty() { "no peer was available".to_owned() } else { quotes.join("; ") };
     Refusal::Conflict(format!(
-        "cannot allocate: this host owns no free range that fits, and no peer transferred one ({answers}): try \
-         again when peers are reachable, or remove dead hosts with `vxmesh node rm NODE`"
+        "cannot allocate: this host has no free range that is large enough, and no peer transferred one ({answers}): \
+         try again when peers are reachable, or remove dead hosts with `vxmesh node rm NODE`"
     ))
 }
 

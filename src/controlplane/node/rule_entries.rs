@@ -253,7 +253,9 @@ pub(super) fn write_rules(
     let pages = paginate(machine, key, texts.clone());
     if pages.len() > MAX_RULE_PAGES {
         let kib = (MAX_RULE_PAGES * RULE_PAGE_BYTES) >> 10;
-        return Err(format!("the rules of one subject may take {kib} KiB: use wildcards and subnets"));
+        return Err(format!(
+            "the rules for one subject are limited to {kib} KiB: use wildcards and subnets to shorten them"
+        ));
     }
 
     let has_peers = machine.replica().others().next().is_some();

@@ -9,7 +9,7 @@ use super::NodeState;
 use crate::compact::CollectBTree;
 use crate::tables::{EndpointRecord, listed};
 
-const DIRECTION_VERBS: [(Direction, &str); 2] = [(Direction::Egress, "begin"), (Direction::Ingress, "accept")];
+const DIRECTION_VERBS: [(Direction, &str); 2] = [(Direction::Egress, "open"), (Direction::Ingress, "accept")];
 
 /// The rules before a change, each subject's with its name: a removed service has none afterwards.
 #[derive(Debug)]
@@ -46,16 +46,19 @@ impl NodeState {
         let mut notes = Vec::new();
         if !unknown.is_empty() {
             let hint = match (unknown.contains("all"), unknown.contains(HOST_WORD)) {
-                (true, _) => "; for everything, write any",
-                (_, true) => "; for the container's own host, write host:PORT or host:self",
+                (true, _) => "; to match everything, use any",
+                (_, true) => "; for the container's own host, use host:PORT or host:self",
                 _ => "",
             };
             let unknown = listed(unknown);
-            notes.push(format!("nothing is called {unknown} yet: the rule holds for whatever gets that name{hint}"));
+            notes.push(format!(
+                "nothing is named {unknown} yet: the rule will apply to anything that is later given that name{hint}"
+            ));
         }
         notes.extend(self.notes_on_label_targets(&labels));
         if has_dry_run {
-            let note = "a dry run refuses nothing: `vxmesh flows` and `vxmesh events` show what it would refuse";
+            let note =
+                "a dry run does not refuse any traffic: `vxmesh flows` and `vxmesh events` show what would be refused";
             notes.push(note.to_owned());
         }
         notes
@@ -76,7 +79,7 @@ impl NodeState {
             let whole = Target::to_string(target);
             if whole != label && known.contains(&whole) {
                 notes.push(format!(
-                    "{whole} means a port of the containers with the label {label}: for the label {whole}, write \
+                    "{whole} is interpreted as the label {label} followed by a port: to match the label {whole}, use \
                      {whole}:1-65535"
                 ));
             } else if !known.contains(&label) {
@@ -104,7 +107,10 @@ impl NodeState {
 
             if denies_any_name(set.rules()) && !denies_any_name(old) {
                 let name = self.tables.subject_name(subject);
-                notes.insert(format!("{name} now needs a name or a rule to call an address outside"));
+                notes.insert(format!(
+                    "{name} can now connect to an external address only if it looked up the address in DNS, or if a \
+                     rule allows it"
+                ));
             }
 
             if old.is_empty() && matches!(subject, Subject::Label(..)) && self.endpoints_obeying(subject).is_empty() {
@@ -134,14 +140,17 @@ impl NodeState {
             for (direction, verb) in DIRECTION_VERBS {
                 if is_allowlist(old, direction) && !is_allowlist(new, direction) {
                     let outcome = self.without_allowlist(&endpoints, direction, verb);
-                    notes.insert(format!("{name} has no allow rule left, {outcome}"));
+                    notes.insert(format!("{name} has no allow rules left, {outcome}"));
                 }
             }
 
             let denies = old.iter().filter(|rule| rule.action == Action::Deny && !rule.dry_run);
             let lost = listed(denies.filter(|rule| new.binary_search(rule).is_err()).map(Rule::to_string));
             if !lost.is_empty() {
-                notes.insert(format!("{name} has lost \"{lost}\", which opens what no other rule closes"));
+                notes.insert(format!(
+                    "{name} no longer has the rule \"{lost}\", so matching traffic is now allowed unless another rule \
+                     blocks it"
+                ));
             }
         }
         notes.into_iter().collect()
@@ -170,10 +179,10 @@ impl NodeState {
         }
 
         match (closing.is_empty(), open.is_empty()) {
-            (true, _) => format!("so it is open again: it may {verb} all that is not denied"),
-            (false, true) => format!("and those of {} still hold", listed(closing)),
+            (true, _) => format!("so it is open again: it may {verb} any connection that is not denied"),
+            (false, true) => format!("but the allow rules of {} still apply", listed(closing)),
             (false, false) => {
-                format!("so it is open again in part: {} may {verb} all that is not denied", listed(open))
+                format!("so it is partly open again: {} may {verb} any connection that is not denied", listed(open))
             }
         }
     }

@@ -41,7 +41,7 @@ impl NodeState {
 
         if found.len() > 1 {
             let forms: Vec<String> = found.iter().map(|(kind, _)| format!("{kind}:{name}")).collect();
-            return Err(Refusal::Conflict(format!("{name} names several things: write {}", forms.join(" or "))));
+            return Err(Refusal::Conflict(format!("{name} is ambiguous: use {}", forms.join(" or "))));
         }
         found.pop().map(|(_, subjects)| subjects).ok_or_else(|| self.unknown_subject_error(text))
     }
@@ -75,7 +75,9 @@ impl NodeState {
         }
 
         let choices = listed(matches.iter().map(|endpoint| self.unambiguous_name(endpoint)));
-        Err(Refusal::Conflict(format!("{name} names several containers: write one of {choices}, or give them a label")))
+        Err(Refusal::Conflict(format!(
+            "{name} matches several containers: use one of {choices}, or give them a common label"
+        )))
     }
 
     /// The service that `name` stands for, if any. Fails if it stands for several.
@@ -124,11 +126,12 @@ impl NodeState {
 
         Refusal::NotFound(match aliased.is_empty() {
             true => format!(
-                "there is no container, service or network {text:?}: see `vxmesh endpoint ls`, or write a label as \
-                 KEY=VALUE for containers to come"
+                "there is no container, service or network {text:?}: see `vxmesh endpoint ls`, or use a label \
+                 (KEY=VALUE) to match future containers"
             ),
             false => format!(
-                "{text} is only an alias, of {}: name the container, or a label as KEY=VALUE for all that have it",
+                "{text} is only an alias of {}: use the container's name, or use a label (KEY=VALUE) to match several \
+                 containers",
                 listed(aliased)
             ),
         })
@@ -153,7 +156,9 @@ impl NodeState {
 fn label_subject(text: &str) -> Result<Subject, Refusal> {
     match text.parse().map_err(Refusal::Invalid)? {
         Target { peer: Peer::Label(key, value), ports: Ports::ALL } => Ok(Subject::Label(key, value)),
-        _ => Err(Refusal::Invalid(format!("the subject {text:?} ends as a port does: choose another label"))),
+        _ => {
+            Err(Refusal::Invalid(format!("the subject {text:?} ends in what looks like a port: choose another label")))
+        }
     }
 }
 

@@ -49,8 +49,8 @@ impl NodeState {
         let old = RulesKey::of(subject).read(&self.machine);
         if old.is_pending {
             return Err(Refusal::Conflict(format!(
-                "rules of {} have not reached this host: try again, or drop them all with `vxmesh policy rm SUBJECT \
-                 --all`",
+                "the rules for {} have not reached this host yet: try again, or drop them all with `vxmesh policy rm \
+                 SUBJECT --all`",
                 self.tables.subject_name(subject)
             )));
         }
@@ -146,7 +146,8 @@ impl NodeState {
 fn check_rule_count(count: usize) -> Result<(), Refusal> {
     match count > MAX_SUBJECT_RULES {
         true => Err(Refusal::Invalid(format!(
-            "{count} rules are too many for one subject: give at most {MAX_SUBJECT_RULES}, with wildcards and subnets"
+            "too many rules for one subject ({count}, maximum {MAX_SUBJECT_RULES}): combine them with wildcards and \
+             subnets"
         ))),
         false => Ok(()),
     }

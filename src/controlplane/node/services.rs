@@ -14,45 +14,45 @@ use crate::tables::{
     Health, Id, Mode, PORTS_PER_ENTRY, Protocol, Published, Refusal, ServiceRecord, check_list_lengths, listed,
 };
 
-/// A change of a service. Fields that are left out change nothing.
+/// Changes to a service. Omitted fields are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ServiceUpdate {
-    /// Networks to add the service to, by names or ids.
+    /// Networks to add the service to, by name or id.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub networks_add: Vec<String>,
-    /// Networks to remove the service from, by names or ids.
+    /// Networks to remove the service from, by name or id.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub networks_rm: Vec<String>,
-    /// The records that DNS has for the service's name.
+    /// What the service's name resolves to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<Mode>,
     /// How an endpoint is chosen for a new flow.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduler: Option<Scheduler>,
-    /// As in [`ServiceRecord::affinity`]; `null` ends the affinity.
+    /// The client affinity timeout, in seconds; `null` disables affinity.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "given")]
     pub affinity: Option<Option<u32>>,
-    /// As in [`ServiceRecord::health`]; `null` ends the health checks.
+    /// The health check; `null` disables it.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "given")]
     pub health: Option<Option<Health>>,
-    /// As in [`ServiceRecord::drain`].
+    /// How long a detach waits for open flows to finish, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<u32>,
-    /// Names to add.
+    /// Aliases to add.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub aliases_add: Vec<String>,
-    /// Names to remove.
+    /// Aliases to remove.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub aliases_rm: Vec<String>,
     /// Ports to publish.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub published_add: Vec<Published>,
-    /// Published ports to close, by the ports at the endpoints.
+    /// Ports to unpublish, by target port.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub published_rm: Vec<Target>,
-    /// Load-balancing weights, by the names or ids of the service's endpoints on any host.
+    /// Load-balancing weights, by endpoint name or id. The endpoints can be on any host.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub weights: BTreeMap<String, u16>,
 }
@@ -70,16 +70,16 @@ impl ServiceUpdate {
     }
 }
 
-/// A change of a service, with the settings that version 0.4 has added.
+/// Changes to a service, including the settings added in version 0.4.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ServiceUpdateDetails {
-    /// What daemons of all versions take.
+    /// The fields that every daemon version accepts.
     #[serde(flatten)]
     pub update: ServiceUpdate,
-    /// Whether each host gives new flows to its own backends, while one of them is ready.
+    /// Whether each host sends new flows to its local backends, if any are ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefer_local: Option<bool>,
 }
@@ -113,12 +113,12 @@ pub(crate) fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> 
     T::deserialize(from).map(Some)
 }
 
-/// A port at the endpoints.
+/// A target (container) port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Target {
-    /// The port's number.
+    /// The port number.
     pub target: u16,
     /// The port's protocol.
     #[serde(default)]
@@ -247,7 +247,8 @@ fn apply(
     join(node, service, &networks.add)?;
     if service.networks.is_empty() {
         return Err(Refusal::Invalid(format!(
-            "service {} would be on no network: add another first, or remove it with `vxmesh service rm {0}`",
+            "service {} would be left without a network: add another network first, or remove the service with `vxmesh \
+             service rm {0}`",
             service.name
         )));
     }
@@ -312,12 +313,12 @@ fn change_ports(service: &mut ServiceRecord, request: &ServiceUpdate) -> Result<
         // As in Docker, a port is removed by its target, although `service ls` shows the published number first.
         if let Some(port) = service.published.iter().find(|p| p.published == Some(*target) && p.protocol == *protocol) {
             return Err(Refusal::Conflict(format!(
-                "service {} publishes {port}, which is closed by the port at its endpoints: give {}/{protocol}",
+                "service {} publishes {port}, but ports are removed by their target port: specify {}/{protocol}",
                 service.name, port.target
             )));
         }
         return Err(Refusal::Conflict(format!(
-            "service {} does not publish port {target}/{protocol}: name the port at its endpoints",
+            "service {} does not publish port {target}/{protocol}: specify the target (container) port",
             service.name
         )));
     }
@@ -357,11 +358,11 @@ fn backends(node: &NodeState, service: &ServiceRecord, reference: &str) -> Resul
     match begun.len() {
         1 => Ok(begun),
         0 => Err(Refusal::NotFound(format!(
-            "service {} has no endpoint {reference:?}: `vxmesh service ps {}` shows those it has",
+            "service {} has no endpoint {reference:?}: `vxmesh service ps {}` lists its endpoints",
             service.name, service.name
         ))),
         _ => Err(Refusal::Conflict(format!(
-            "{reference:?} begins the ids of several endpoints: {}; give more digits",
+            "the id prefix {reference:?} matches several endpoints: {}; use a longer prefix",
             listed(begun.iter().map(Id::short))
         ))),
     }

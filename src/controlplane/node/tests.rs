@@ -310,7 +310,7 @@ fn stored_names_that_differ_only_in_case_stay() {
     host.tables.put_network(NetworkRecord { id: Id([8; 32]), name: "WEB".into(), ..stored });
     host.revise_network(NOW, &network, |network| network.internal = true).unwrap();
     let renamed = host.revise_network(NOW, &network, |network| network.name = "Web".into());
-    assert!(renamed.unwrap_err().to_string().contains("network WEB exists already"));
+    assert!(renamed.unwrap_err().to_string().contains("network WEB already exists"));
     assert_eq!(host.tables.network_name_conflicts().len(), 1);
 }
 

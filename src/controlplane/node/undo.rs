@@ -32,11 +32,11 @@ impl NodeState {
             let why = match replica::shape(entry) {
                 Ok(()) => continue,
                 Err(replica::EntryRefusal::Oversize) => format!(
-                    "this is too long for the cluster's table of {kind}, where {MAX_ENTRY_LEN} bytes fit: use \
-                     fewer or shorter labels, names and options"
+                    "the entry is too large for the cluster's {kind} table (maximum {MAX_ENTRY_LEN} bytes): use fewer \
+                     or shorter labels, names and options"
                 ),
                 Err(why) => {
-                    format!("the cluster's table of {kind} cannot have this ({})", why.name())
+                    format!("the cluster's {kind} table rejected the entry ({})", why.name())
                 }
             };
             return Err(Refusal::Invalid(why));

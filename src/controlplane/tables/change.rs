@@ -179,8 +179,8 @@ impl Tables {
         self.underlay.check_vtep(vtep)?;
         if let Some(encrypted) = self.networks.get(network).filter(|n| n.encrypted()) {
             return Err(Refusal::Conflict(format!(
-                "network {} is encrypted, and what is no member of the cluster has no key for it: create a \
-                 network without --opt encrypted for VTEP {vtep}",
+                "network {} is encrypted, and only cluster members have its keys: create a network without --opt \
+                 encrypted for VTEP {vtep}",
                 encrypted.name
             )));
         }
@@ -194,7 +194,7 @@ impl Tables {
         if !gone {
             let name = self.network_name(network);
             return Err(Refusal::NotFound(format!(
-                "network {name} has no foreign VTEP {vtep}: see `vxmesh network inspect {name}` for those it has"
+                "network {name} has no foreign VTEP {vtep}: `vxmesh network inspect {name}` lists its VTEPs"
             )));
         }
         self.cache.networks.remove(network);

@@ -123,43 +123,41 @@ impl EndpointRecord {
 pub struct NewEndpoint {
     /// Name or id of the network.
     pub network: String,
-    /// Where the interface goes.
+    /// Where to create the interface.
     pub sandbox: Sandbox,
     /// The sandbox's namespace, as an open file descriptor of the caller. The sandbox's path may not exist in the
     /// daemon's mount namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub descriptor: Option<i32>,
-    /// The endpoint's name; made from the sandbox's name if not given.
+    /// The endpoint's name. By default, it is derived from the sandbox's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The endpoint's name if `name` is missing; changed where invalid or taken. Made from the sandbox if this
-    /// is missing too.
+    /// The endpoint's name if `name` is omitted. It is adjusted if it is invalid or already in use. If both fields
+    /// are omitted, the name is derived from the sandbox.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_name: Option<String>,
-    /// The interface's name in the sandbox; `eth0` if not given.
+    /// The interface name in the sandbox. Defaults to `eth0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname: Option<String>,
-    /// The addresses, at most one for each subnet. If one of the network's families (IPv4, IPv6)
-    /// has no address here, the endpoint gets the lowest free one of that family's first subnet
-    /// with room.
+    /// The addresses, at most one per subnet. For each of the network's address families that is not listed, the
+    /// endpoint gets the lowest free address in the first subnet that has one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ips: Vec<IpAddr>,
-    /// The MAC; 02:42 and the last four bytes of the endpoint's first address (IPv4 before IPv6) if
-    /// not given.
+    /// The MAC. Defaults to 02:42 followed by the last four bytes of the endpoint's first address (IPv4 before IPv6).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
-    /// Further names.
+    /// Additional DNS names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
     /// The endpoint's service, by name or id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// The endpoint's load-balancing weight in its service; 1 if not given. 0 means no new flows.
+    /// The endpoint's load-balancing weight (default 1). With 0, it receives no new flows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
     /// The absolute path of the sandbox's resolv.conf. The daemon writes 127.0.0.11 as the resolver
-    /// into the file, and restores the file at detach. `/etc/netns/NAME/resolv.conf` if not given
-    /// and the sandbox is the namespace NAME under /run/netns.
+    /// into the file, and restores the file on detach. For a namespace NAME under /run/netns, the default is
+    /// `/etc/netns/NAME/resolv.conf`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resolv_conf: Option<String>,
     /// The container's id in its engine, at most 128 bytes.
@@ -168,16 +166,16 @@ pub struct NewEndpoint {
     /// Host ports that are forwarded to the container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<Published>,
-    /// The MAC and the address that a VM has inside, if it was restored from a snapshot.
+    /// The guest's own MAC and IP address, for a VM restored from a snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<GuestAddress>,
-    /// The id of the user who may open a VM's TAP; the daemon's user if not given.
+    /// The id of the user who may open a VM's TAP. Defaults to the daemon's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<u32>,
     /// Whether the VMM opens the TAP with several queues (IFF_MULTI_QUEUE).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub multi_queue: bool,
-    /// Whether the endpoint comes back when the container starts again.
+    /// Whether the endpoint is reattached when the container restarts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
     /// Addresses that the container may use besides its own.
@@ -199,7 +197,7 @@ impl NewEndpoint {
     }
 }
 
-/// Where a container's interface goes.
+/// Where to create a container's interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -226,7 +224,7 @@ pub struct Origin {
     /// The engine that runs the container, and its configuration of the network. Other engines do not know the
     /// container, and must not remove the endpoint.
     pub engine: String,
-    /// The search domain that is tried first for names without a dot, such as the pod's Kubernetes namespace.
+    /// The first search domain for names without a dot, such as the pod's Kubernetes namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domain: Option<String>,
 }

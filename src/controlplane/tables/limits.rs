@@ -10,7 +10,8 @@ const MAX_REQUEST_LIST_LEN: usize = 4096;
 pub fn check_list_lengths<const N: usize>(lists: [(&str, usize); N]) -> Result<(), Refusal> {
     match lists.into_iter().find(|(_, len)| *len > MAX_REQUEST_LIST_LEN) {
         Some((what, len)) => Err(Refusal::Invalid(format!(
-            "the request names {len} {what}, and {MAX_REQUEST_LIST_LEN} is the most for one request: name fewer"
+            "the request lists {len} {what}, but the maximum per request is {MAX_REQUEST_LIST_LEN}: split it into \
+             several requests"
         ))),
         None => Ok(()),
     }

@@ -11,7 +11,8 @@ pub(super) fn check_not_localhost(name: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Invalid(format!(
-        "{name:?} cannot be a name on a network: each container calls itself so; choose another"
+        "{name:?} cannot be used as a name on a network, because it always refers to the container itself: choose \
+         another"
     )))
 }
 
@@ -21,7 +22,8 @@ pub(super) fn check_not_dockers(network: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Invalid(format!(
-        "{network:?} cannot be the name of a network: Docker uses it for a network of its own; choose another"
+        "{network:?} cannot be used as a network name, because Docker reserves it for a built-in network: choose \
+         another"
     )))
 }
 
@@ -33,8 +35,8 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Invalid(format!(
-        "{name:?} cannot be the name of {what}: use 1 to 63 letters, digits, \"_\", \".\" and \"-\", beginning \
-         with a letter or digit"
+        "{name:?} is not a valid name for {what}: use 1 to 63 letters, digits, \"_\", \".\" and \"-\", beginning with \
+         a letter or digit"
     )))
 }
 
@@ -44,8 +46,8 @@ pub fn check_node_name(name: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Invalid(format!(
-        "{name:?} cannot be the name of a host: give a --name of at most 253 bytes, without line ends or other \
-         control characters"
+        "{name:?} is not a valid host name: use a --name of at most 253 bytes, without newlines or other control \
+         characters"
     )))
 }
 
@@ -57,6 +59,6 @@ pub fn check_ifname(name: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Invalid(format!(
-        "{name:?} cannot be an interface's name: use 1 to 15 letters, digits, \"_\", \".\" and \"-\""
+        "{name:?} is not a valid interface name: use 1 to 15 letters, digits, \"_\", \".\" and \"-\""
     )))
 }

@@ -49,7 +49,7 @@ pub struct NetworkRecord {
     pub pools: Vec<IpamPool>,
     /// The IPAM that allocates its addresses.
     pub allocator: AddressAllocator,
-    /// Whether the network is closed to the outside and to the hosts.
+    /// Whether the network is isolated from external networks and from the hosts.
     pub internal: bool,
     /// As given.
     pub options: BTreeMap<String, String>,
@@ -94,38 +94,38 @@ pub(super) fn is_on(options: &BTreeMap<String, String>, option: &str) -> bool {
     matches!(options.get(option).map(String::as_str), Some("" | "true"))
 }
 
-/// A network to create. All fields but the name are optional.
+/// A network to create. Only the name is required.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default, expecting = "struct NetworkCreate")]
 pub struct NewNetwork {
-    /// Letters, digits, `_`, `.` and `-`, the first a letter or digit; at most 63.
+    /// Up to 63 letters, digits, `_`, `.` and `-`, beginning with a letter or digit.
     pub name: String,
-    /// The subnets; an IPv4 /24 of the default pool if empty.
+    /// The subnets. Defaults to an IPv4 /24 from the default pool.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub subnets: Vec<IpNet>,
-    /// The router's address in each subnet; the subnet's first address if not given.
+    /// The gateway address of each subnet. Defaults to the subnet's first address.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<IpAddr>,
     /// The part of a subnet from which addresses are allocated.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "testing", schemars(with = "Option<String>"))]
     pub ip_range: Option<IpNet>,
-    /// The VNI; the daemon chooses one from 4096 upwards if not given.
+    /// The VNI. By default, the daemon chooses one, starting at 4096.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vni: Option<Vni>,
-    /// The MTU; the largest that fits the underlay if not given.
+    /// The MTU. Defaults to the largest that fits the underlay.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
-    /// Whether the network is closed to the outside and to the hosts.
+    /// Whether the network is isolated from external networks and from the hosts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub internal: bool,
     /// `encrypted=true|false`, `multicast=true|false` and Docker's
     /// `com.docker.network.driver.mtu`. An empty value means `true`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, String>,
-    /// Free text for the user.
+    /// User-defined metadata.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// The IPAM that allocates the addresses. The API does not have this field.
@@ -146,7 +146,8 @@ pub(super) fn smallest_mtu(ipv6: bool) -> u16 {
 }
 
 pub(super) fn parse_mtu(text: &str) -> Result<u16, Refusal> {
-    text.parse().map_err(|_| Refusal::Invalid(format!("{MTU_OPTION}={text} is no MTU: give a number of bytes")))
+    text.parse()
+        .map_err(|_| Refusal::Invalid(format!("{MTU_OPTION}={text} is not a valid MTU: specify a number of bytes")))
 }
 
 /// Refuses options of a network that do not exist, and values that they cannot have.
@@ -160,7 +161,7 @@ pub fn check_options(options: &BTreeMap<String, String>) -> Result<(), Refusal> 
             }
             _ => {
                 return Err(Refusal::Invalid(format!(
-                    "there is no option {key:?}: known are encrypted, multicast and {MTU_OPTION}"
+                    "unknown option {key:?}: the valid options are encrypted, multicast and {MTU_OPTION}"
                 )));
             }
         }

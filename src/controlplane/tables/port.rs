@@ -19,23 +19,23 @@ pub const MAX_PUBLISHED_PORTS: usize = 20_000;
 /// How often one service or endpoint can publish one port, at different addresses. Each is compared with each.
 const MAX_BINDS_PER_PORT: usize = 256;
 
-/// A port on hosts that is forwarded to a port of containers.
+/// A host port that is forwarded to a container port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Published {
-    /// The port on the hosts. The daemon chooses one if it is missing in a request.
+    /// The host port. If a request omits it, the daemon chooses one.
     #[serde(default)]
     pub published: Option<u16>,
-    /// The port in the containers.
+    /// The container port.
     pub target: u16,
-    /// TCP, UDP or SCTP. Ports of SCTP are not opened on hosts.
+    /// TCP, UDP or SCTP. SCTP ports are not opened on hosts.
     #[serde(default)]
     pub protocol: Protocol,
     /// The hosts that open the port.
     #[serde(default)]
     pub mode: PublishMode,
-    /// The bind address or interface; all addresses if missing.
+    /// The bind address or interface. Defaults to all addresses.
     #[serde(default)]
     pub bind: Option<Bind>,
 }
@@ -48,7 +48,7 @@ pub enum PublishMode {
     /// All hosts (the routing mesh). Clients are balanced over all containers.
     #[default]
     Ingress,
-    /// Hosts that have a container behind the port, and clients reach that one.
+    /// Only hosts that run one of the containers. Clients reach the container on that host.
     Host,
 }
 
@@ -57,10 +57,10 @@ pub enum PublishMode {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub enum Bind {
-    /// At one address. Only the host with this address opens the port; for a loopback address, all
+    /// One address. Only the host with this address opens the port; for a loopback address, all
     /// hosts do. `0.0.0.0` and `::` stand for all addresses of their family, on all hosts.
     Address(IpAddr),
-    /// At all addresses of this interface.
+    /// All addresses of this interface.
     Interface(String),
 }
 
@@ -89,7 +89,7 @@ impl TryFrom<String> for Bind {
             return Ok(Bind::Address(ip));
         }
         check_ifname(&text)
-            .map_err(|_| Refusal::Invalid(format!("{text:?} is neither an address nor an interface's name")))?;
+            .map_err(|_| Refusal::Invalid(format!("{text:?} is neither an address nor an interface name")))?;
         Ok(Bind::Interface(text))
     }
 }
@@ -151,7 +151,7 @@ impl Published {
     /// Checks the numbers.
     pub fn check(&self) -> Result<(), Refusal> {
         if self.target == 0 || self.published == Some(0) {
-            return Err(Refusal::Invalid("port 0 is no port: publish one from 1 to 65535".to_owned()));
+            return Err(Refusal::Invalid("0 is not a valid port: publish a port from 1 to 65535".to_owned()));
         }
         Ok(())
     }
@@ -162,7 +162,7 @@ impl Published {
     pub fn check_count(count: usize) -> Result<(), Refusal> {
         if count > MAX_PUBLISHED_PORTS {
             return Err(Refusal::Invalid(format!(
-                "{count} ports would be published: {MAX_PUBLISHED_PORTS} is the most for one service or container"
+                "cannot publish {count} ports: the maximum is {MAX_PUBLISHED_PORTS} per service or container"
             )));
         }
         Ok(())
@@ -200,7 +200,7 @@ impl Published {
     }
 }
 
-/// Consecutive published ports that are forwarded to consecutive ports.
+/// A range of host ports that is forwarded to a range of container ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct PortRange {

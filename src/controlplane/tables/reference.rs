@@ -11,7 +11,7 @@ impl Tables {
             [one] => Ok(one),
             [first, ..] if first.name == reference => Ok(first),
             [first, other, ..] => Err(Refusal::Conflict(format!(
-                "{reference} could be network {} or {}: write the name as it is there",
+                "{reference} could be network {} or {}: use the exact spelling",
                 first.name, other.name
             ))),
         }
@@ -25,7 +25,7 @@ impl Tables {
             [] => by_prefix("endpoint", reference, self.endpoints().map(|endpoint| (&endpoint.id, endpoint))),
             [one] => Ok(one),
             _ => Err(Refusal::Conflict(format!(
-                "endpoint {reference} exists on several networks: {}; use the id of the one that is meant",
+                "endpoint {reference} exists on several networks: {}; use its id instead",
                 listed(named.iter().map(|endpoint| self.network_and_id(endpoint)))
             ))),
         }
@@ -57,7 +57,7 @@ impl Tables {
             [] => by_prefix("service", reference, self.services.iter()),
             [one] => Ok(one),
             _ => Err(Refusal::Conflict(format!(
-                "there are several services {reference}: {}; use the id of the one that is meant",
+                "there are several services named {reference}: {}; use an id instead",
                 listed(named.iter().map(|s| s.id.short()))
             ))),
         }
@@ -78,11 +78,9 @@ fn by_prefix<'a, T>(what: &str, reference: &str, all: impl Iterator<Item = (&'a 
     let found: Vec<_> = all.filter(|(id, _)| id.begins_with(reference)).collect();
     match *found {
         [(_, one)] => Ok(one),
-        [] => Err(Refusal::NotFound(format!(
-            "there is no {what} {reference:?}: `vxmesh {what} ls` shows those there are"
-        ))),
+        [] => Err(Refusal::NotFound(format!("there is no {what} {reference:?}: `vxmesh {what} ls` lists them"))),
         _ => Err(Refusal::Conflict(format!(
-            "{reference:?} begins the ids of several {what}s: {}; give more digits",
+            "the id prefix {reference:?} matches several {what}s: {}; use a longer prefix",
             listed(found.iter().map(|(id, _)| id.short()))
         ))),
     }

@@ -26,13 +26,13 @@ pub struct ServiceRecord {
     pub mode: Mode,
     /// The load-balancing algorithm.
     pub scheduler: Scheduler,
-    /// The timeout of client affinity, in seconds; `None` for no affinity.
+    /// The client affinity timeout, in seconds; `None` for no affinity.
     pub affinity: Option<u32>,
     /// `None` if attached backends count as healthy without a health check.
     pub health: Option<Health>,
     /// How long a detach waits for running flows to end, in seconds.
     pub drain: u32,
-    /// Further names.
+    /// Additional DNS names.
     pub aliases: Vec<String>,
     pub published: Vec<Published>,
     /// The networks that the service is on.
@@ -40,36 +40,36 @@ pub struct ServiceRecord {
     /// Load-balancing weights that users have changed after the attach, by endpoint id. They override
     /// [`ServiceMembership::weight`].
     pub weights: BTreeMap<Id, u16>,
-    /// Whether each host gives new flows to its own backends, while one of them is ready.
+    /// Whether each host sends new flows to its local backends, if any are ready.
     pub prefer_local: bool,
     /// Empty for vxmesh's own services.
     pub engine: EngineServiceState,
 }
 
-/// A service to create. All fields but the name and a network are optional.
+/// A service to create. Only the name and one network are required.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ServiceCreate {
-    /// Letters, digits, `_` and `-`, the first and last a letter or digit; at most 63.
+    /// Up to 63 letters, digits, `_` and `-`, beginning and ending with a letter or digit.
     pub name: String,
-    /// Names or ids of networks; at least one.
+    /// Network names or ids; at least one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<String>,
-    /// The records that DNS has for the service's name.
+    /// What the service's name resolves to.
     pub mode: Mode,
     /// How an endpoint is chosen for a new flow.
     pub scheduler: Scheduler,
-    /// The timeout of client affinity, in seconds; 1 to 86,400. `null` for no affinity.
+    /// The client affinity timeout, in seconds; 1 to 86,400. `null` for no affinity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub affinity: Option<u32>,
     /// The health check; `null` for none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
-    /// How long a detach waits for running flows to end, in seconds; 10 if not given.
+    /// How long a detach waits for open flows to finish, in seconds. Defaults to 10.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<u32>,
-    /// Further names.
+    /// Additional DNS names.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
     /// Published ports.
@@ -77,16 +77,16 @@ pub struct ServiceCreate {
     pub published: Vec<Published>,
 }
 
-/// A service to create, with the settings that version 0.4 has added.
+/// A service to create, including the settings added in version 0.4.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ServiceCreateDetails {
-    /// What daemons of all versions take.
+    /// The fields that every daemon version accepts.
     #[serde(flatten)]
     pub service: ServiceCreate,
-    /// Whether each host gives new flows to its own backends, while one of them is ready.
+    /// Whether each host sends new flows to its local backends, if any are ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prefer_local: bool,
 }
@@ -115,7 +115,7 @@ pub fn parse_seconds(text: &str) -> Result<u32, String> {
     }
     let time = humantime::parse_duration(text).ok().filter(|time| time.subsec_nanos() == 0);
     let seconds = time.and_then(|time| u32::try_from(time.as_secs()).ok());
-    seconds.ok_or_else(|| "not a time: write whole seconds, such as 30, 30s or 5m".to_owned())
+    seconds.ok_or_else(|| "not a valid duration: use whole seconds, such as 30, 30s or 5m".to_owned())
 }
 
 /// Parses `client-ip`, `client-ip:600` or `client-ip:10m`, as seconds.
@@ -126,7 +126,7 @@ pub fn parse_affinity(text: &str) -> Result<u32, String> {
     };
     match seconds {
         Some(seconds) if what == "client-ip" => Ok(seconds),
-        _ => Err("not an affinity: write client-ip, or client-ip:SECONDS with 1 to 86400".into()),
+        _ => Err("not a valid affinity: use client-ip or client-ip:SECONDS, where SECONDS is 1 to 86400".into()),
     }
 }
 
@@ -161,7 +161,7 @@ named! {
     #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
     #[serde(rename_all = "lowercase")]
     pub enum Mode {
-        /// A virtual IP on each network, for each of the network's families.
+        /// One virtual IP per network and address family.
         #[default]
         Vip = "vip",
         /// The addresses of all healthy endpoints.
@@ -180,7 +180,7 @@ impl clap::ValueEnum for Mode {
     }
 }
 
-/// A health check. Each endpoint's own host runs it.
+/// A health check, which runs on each endpoint's host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -190,7 +190,7 @@ pub struct Health {
     /// The interval between probes, in milliseconds; 100 to 3,600,000.
     #[serde(default = "Health::interval")]
     pub interval_ms: u32,
-    /// The timeout of a probe, in milliseconds; 10 to 60,000.
+    /// The probe timeout, in milliseconds; 10 to 60,000.
     #[serde(default = "Health::timeout")]
     pub timeout_ms: u32,
     /// The number of consecutive failures that make an endpoint unhealthy; at least 1.
@@ -264,7 +264,7 @@ impl ServiceRecord {
     /// What to do about a service without backends, in the commands of its owner.
     pub fn remedy_for_no_backend(&self) -> String {
         match self.is_of_swarm() {
-            true => format!("`docker service ps {}` on a manager shows its tasks", self.name),
+            true => format!("run `docker service ps {}` on a manager to see its tasks", self.name),
             false => format!("attach one with --service {}", self.name),
         }
     }

@@ -157,11 +157,11 @@ fn a_namesake_is_told_apart_by_a_longer_alias() {
 fn bad_networks_are_refused_and_leave_nothing() {
     let mut tables = web();
     for (new, part) in [
-        (named("a/b", &[]), "\"a/b\" cannot be the name"),
-        (named("", &[]), "cannot be the name"),
-        (named("-a", &[]), "cannot be the name"),
-        (named(&"a".repeat(64), &[]), "cannot be the name"),
-        (named("web", &[]), "exists already"),
+        (named("a/b", &[]), "\"a/b\" is not a valid name"),
+        (named("", &[]), "is not a valid name"),
+        (named("-a", &[]), "is not a valid name"),
+        (named(&"a".repeat(64), &[]), "is not a valid name"),
+        (named("web", &[]), "already exists"),
         (named("a", &["10.2.0.1/24"]), "did you mean 10.2.0.0/24?"),
         (named("a", &["10.2.0.0/31"]), "use /30 or larger"),
         (named("a", &["fd01::/127"]), "use /126 or larger"),
@@ -181,17 +181,17 @@ fn bad_networks_are_refused_and_leave_nothing() {
         new
     };
     for (new, part) in [
-        (with(|n| n.gateways = vec![ip("10.3.0.1")]), "gateway 10.3.0.1 lies outside"),
+        (with(|n| n.gateways = vec![ip("10.3.0.1")]), "gateway 10.3.0.1 is outside"),
         (with(|n| n.gateways = vec![ip("10.2.0.0")]), "is the subnet's own address"),
         (with(|n| n.gateways = vec![ip("10.2.0.255")]), "is the subnet's broadcast address"),
         (with(|n| n.gateways = vec![ip("10.2.0.1"), ip("10.2.0.2")]), "two gateways"),
-        (with(|n| n.ip_range = Some(net("10.3.0.0/28"))), "lies outside the network's subnets"),
+        (with(|n| n.ip_range = Some(net("10.3.0.0/28"))), "is outside the network's subnets"),
         (with(|n| n.ip_range = Some(net("10.2.0.1/28"))), "did you mean 10.2.0.0/28?"),
-        (with(|n| (n.subnets.clear(), n.ip_range = Some(net("10.2.0.0/28"))).1), "give --subnet"),
+        (with(|n| (n.subnets.clear(), n.ip_range = Some(net("10.2.0.0/28"))).1), "specify --subnet"),
         (with(|n| n.vni = Vni::new(0)), "VNI 0"),
         (with(|n| n.vni = Vni::new(4096)), "VNI 4096 is taken by network web"),
         (with(|n| n.mtu = Some(575)), "IPv4 needs at least 576"),
-        (with(|n| n.mtu = Some(1451)), "the largest possible is 1450"),
+        (with(|n| n.mtu = Some(1451)), "the maximum is 1450"),
         (with(|n| (n.mtu = Some(1279), n.subnets.push(net("fd02::/64"))).1), "IPv6 needs at least 1280"),
     ] {
         refused(create(&mut tables, 2, new), part);
@@ -209,15 +209,15 @@ fn options_are_known_or_refused() {
     for (key, value, part) in [
         ("encrypted", "1", "neither true nor false"),
         ("multicast", "yes", "neither true nor false"),
-        ("speed", "high", "no option \"speed\""),
-        ("com.docker.network.driver.mtu", "big", "is no MTU"),
-        ("com.docker.network.driver.mtu", "9000", "largest possible is 1450"),
+        ("speed", "high", "unknown option \"speed\""),
+        ("com.docker.network.driver.mtu", "big", "is not a valid MTU"),
+        ("com.docker.network.driver.mtu", "9000", "maximum is 1450"),
     ] {
         refused(create(&mut tables, 1, with(key, value)), part);
     }
     let mut twice = with("com.docker.network.driver.mtu", "1400");
     twice.mtu = Some(1300);
-    refused(create(&mut tables, 1, twice), "given twice");
+    refused(create(&mut tables, 1, twice), "set twice");
     let clear = create(&mut tables, 1, with("encrypted", "false")).unwrap();
     assert!(!clear.multicast() && !clear.encrypted());
     tables.remove_network(&id(1));
@@ -263,16 +263,16 @@ fn bad_endpoints_are_refused_and_leave_nothing() {
     add(&mut tables, 1, 10, at("a", &["10.1.0.9"])).unwrap();
     let with_mac = |mac: &str| NewEndpoint { mac: Some(mac.parse().unwrap()), ..endpoint("b") };
     for (new, part) in [
-        (endpoint("a"), "endpoint a exists already on network web"),
-        (endpoint("b/c"), "cannot be the name of an endpoint"),
-        (NewEndpoint { aliases: vec!["".into()], ..endpoint("b") }, "name of an alias"),
+        (endpoint("a"), "endpoint a already exists on network web"),
+        (endpoint("b/c"), "is not a valid name for an endpoint"),
+        (NewEndpoint { aliases: vec!["".into()], ..endpoint("b") }, "name for an alias"),
         (at("b", &["10.9.0.9"]), "outside the subnets of network web (10.1.0.0/24, fd00::/64)"),
         (at("b", &["10.1.0.9"]), "taken by endpoint a"),
         (at("b", &["10.1.0.1"]), "the gateway's address"),
         (at("b", &["10.1.0.0"]), "the subnet's own address"),
         (at("b", &["10.1.0.255"]), "the subnet's broadcast address"),
-        (at("b", &["10.1.0.3", "10.1.0.4"]), "in one subnet (10.1.0.0/24)"),
-        (with_mac("01:00:5e:00:00:01"), "a group's address"),
+        (at("b", &["10.1.0.3", "10.1.0.4"]), "in the same subnet (10.1.0.0/24)"),
+        (with_mac("01:00:5e:00:00:01"), "a multicast address"),
         (with_mac("00:00:00:00:00:00"), "all zero"),
         (with_mac("02:42:0a:01:00:09"), "taken by endpoint a"),
         (with_mac("02:42:0a:01:00:01"), "taken by the router"),
@@ -295,9 +295,9 @@ fn a_default_name_is_made_fit_and_free() {
 #[test]
 fn names_that_differ_only_in_case_are_the_same() {
     let mut tables = web();
-    refused(create(&mut tables, 2, named("WEB", &["10.2.0.0/24"])), "network web exists already");
+    refused(create(&mut tables, 2, named("WEB", &["10.2.0.0/24"])), "network web already exists");
     let cap = add(&mut tables, 1, 10, endpoint("cap")).unwrap();
-    refused(add(&mut tables, 1, 11, endpoint("CAP")), "endpoint cap exists already");
+    refused(add(&mut tables, 1, 11, endpoint("CAP")), "endpoint cap already exists");
     let by_default = NewEndpoint { name: None, default_name: Some("Cap".into()), ..endpoint("") };
     assert_eq!(add(&mut tables, 1, 12, by_default).unwrap().name, "Cap-0c0000000000");
     let other = add(&mut tables, 1, 13, endpoint("other")).unwrap();
@@ -320,12 +320,12 @@ fn names_that_differ_only_in_case_are_the_same() {
 #[test]
 fn names_that_mean_something_else_are_refused() {
     let mut tables = web();
-    refused(add(&mut tables, 1, 10, endpoint("localhost")), "each container calls itself so");
+    refused(add(&mut tables, 1, 10, endpoint("localhost")), "always refers to the container itself");
     let aliased = NewEndpoint { aliases: vec!["LocalHost".into()], ..endpoint("a") };
-    refused(add(&mut tables, 1, 10, aliased), "each container calls itself so");
-    refused(tables.check_service(&services::service(2, "localhost")), "calls itself so");
+    refused(add(&mut tables, 1, 10, aliased), "always refers to the container itself");
+    refused(tables.check_service(&services::service(2, "localhost")), "refers to the container itself");
     for name in ["host", "none", "bridge", "default", "ingress"] {
-        refused(create(&mut tables, 2, named(name, &["10.2.0.0/24"])), "a network of its own");
+        refused(create(&mut tables, 2, named(name, &["10.2.0.0/24"])), "a built-in network");
     }
 }
 
@@ -433,7 +433,7 @@ fn interface_names_are_the_kernels() {
         check_ifname(good).unwrap();
     }
     for bad in ["", ".", "..", "a/b", "a b", "abcdefghijklmnop", "eth%d", "é", "a:1"] {
-        refused(check_ifname(bad), "cannot be an interface's name");
+        refused(check_ifname(bad), "is not a valid interface name");
     }
 }
 

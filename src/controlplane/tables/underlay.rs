@@ -66,15 +66,15 @@ impl LocalUnderlay {
                 Err(Refusal::Invalid(format!("MTU {mtu} is too small: {family} needs at least {smallest}")))
             }
             Some(mtu) if mtu > largest => Err(Refusal::Invalid(format!(
-                "MTU {mtu} does not fit the underlay: the largest possible is {largest}, because {} has an MTU \
-                 of {} and {tunnel} takes {}",
+                "MTU {mtu} does not fit the underlay: the maximum is {largest}, because {} has an MTU of {} and \
+                 {tunnel} adds {}",
                 self.vtep,
                 self.mtu,
                 self.mtu.saturating_sub(largest)
             ))),
             None if largest < smallest => Err(Refusal::Conflict(format!(
-                "the underlay's MTU of {} leaves {largest} bytes, and {family} needs at least {smallest}: \
-                 raise the underlay's MTU",
+                "the underlay's MTU of {} leaves only {largest} bytes, but {family} needs at least {smallest}: raise \
+                 the underlay's MTU",
                 self.mtu
             ))),
             mtu => Ok(mtu),
@@ -85,11 +85,14 @@ impl LocalUnderlay {
     pub(super) fn check_vtep(&self, vtep: IpAddr) -> Result<(), Refusal> {
         let own = self.vtep;
         let problem = if vtep == own {
-            "this host's own VTEP; name the other host's".to_owned()
+            "this host's own VTEP; specify the other host's address".to_owned()
         } else if vtep.is_multicast() || vtep.is_unspecified() || vtep == Ipv4Addr::BROADCAST {
-            "no address of a single host; name the other host's underlay address".to_owned()
+            "not a unicast address; specify the other host's underlay address".to_owned()
         } else if vtep.is_ipv4() != own.is_ipv4() {
-            format!("not of the same family as this host's VTEP {own}; one tunnel has one family")
+            format!(
+                "not in the same address family as this host's VTEP {own}; both ends of a tunnel must use the same \
+                 family"
+            )
         } else {
             return Ok(());
         };
@@ -104,7 +107,7 @@ fn given_mtu(new: &NewNetwork) -> Result<Option<u16>, Refusal> {
         && field != option
     {
         return Err(Refusal::Invalid(format!(
-            "the MTU is given twice, as {field} and as {MTU_OPTION}={option}: leave one out"
+            "the MTU is set twice, as {field} and as {MTU_OPTION}={option}: specify only one"
         )));
     }
     Ok(new.mtu.or(option))

@@ -36,7 +36,7 @@ pub(super) async fn rejoin_until_admitted(control: Arc<Control>) {
     loop {
         let again = control.clone();
         let Err(e) = blocking(move || again.join_again()).await else { return };
-        tracing::debug!("this host cannot join its cluster again yet: {e}");
+        tracing::debug!("this host cannot rejoin its cluster yet: {e}");
         tokio::time::sleep(REJOIN_RETRY_INTERVAL).await;
         if control.lock().node.machine.removed_by().is_none() {
             return;
@@ -96,7 +96,8 @@ impl Control {
         hosts.extend(self.options.fleet.iter().flat_map(|fleet| fleet.join.clone()));
 
         let tokens = self.tokens_to_try();
-        let mut failure = Error::conflict("this host knows no member, or no token of its cluster");
+        let mut failure =
+            Error::conflict("this host does not know any member to contact, or does not have the cluster token");
         for host in hosts.chunks(1) {
             for token in &tokens {
                 match self.ask_to_join(host, token, &newcomer.identity()) {
@@ -144,7 +145,9 @@ impl Control {
         self.open_interfaces();
         self.container_dns.serve();
         self.edge.reconcile();
-        tracing::info!("this host was removed for its absence, and has joined its cluster as a new node");
+        tracing::info!(
+            "this host was removed for being offline too long, and has rejoined its cluster as a new member"
+        );
         Ok(())
     }
 

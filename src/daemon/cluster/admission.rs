@@ -45,10 +45,12 @@ pub(super) async fn check_invited(own: &NodeBody, new: (&NodeId, &NodeBody), cal
     let vtep = new.1.vtep;
     check_newcomer(own, new, called).await.map_err(|_| match vtep.is_ipv4() == own.vtep.is_ipv4() {
         true => format!(
-            "it answers at {called}, but not at {vtep}, which it advertises: restart its daemon with --advertise \
-             {called}, and with --listen {vtep} if a cloud or a router forwards that address"
+            "it answers at {called}, but not at its advertised address {vtep}: restart its daemon with --advertise \
+             {called}, and add --listen {vtep} if a cloud provider or a router forwards that address"
         ),
-        false => format!("it advertises {vtep}, but {ONE_FAMILY}: restart its daemon with another --advertise"),
+        false => {
+            format!("it advertises {vtep}, but {ONE_FAMILY}: restart its daemon with a different --advertise address")
+        }
     })
 }
 
@@ -59,8 +61,8 @@ pub(super) fn check_family(newcomer: IpAddr, member: IpAddr) -> Result<(), Strin
     }
     let family = if member.is_ipv4() { "IPv4" } else { "IPv6" };
     Err(format!(
-        "this host advertises {newcomer} and the member {member}, but {ONE_FAMILY}: restart this daemon with an \
-         {family} address for --advertise"
+        "this host advertises {newcomer} and the member advertises {member}, but {ONE_FAMILY}: restart this daemon \
+         with an {family} address for --advertise"
     ))
 }
 
@@ -69,18 +71,20 @@ pub(super) fn check_family(newcomer: IpAddr, member: IpAddr) -> Result<(), Strin
 pub(super) fn no_common_family(needs_ipv4: bool) -> &'static str {
     match needs_ipv4 {
         true => {
-            "the cluster uses IPv4, which this host lacks: on an IPv6-only network with NAT64, run a CLAT (464XLAT) \
-             such as clatd, and join by the member's IPv4 address"
+            "the cluster uses IPv4, which this host does not have: on an IPv6-only network with NAT64, run a CLAT \
+             (464XLAT) such as clatd, and join using the member's IPv4 address"
         }
-        false => "the cluster uses IPv6, which this host lacks: get it from the provider, or by a tunnel",
+        false => {
+            "the cluster uses IPv6, which this host does not have: get IPv6 from your provider or through a tunnel"
+        }
     }
 }
 
 /// On a hidden newcomer: why a member that does not know the question about the underlay cannot admit it.
 pub(super) fn too_old_for_hidden_host(host: &str) -> String {
     format!(
-        "it runs vxmesh 0.2 or older, and --behind-nat needs {} or later on all members: upgrade {host}, and the \
-         others that `vxmesh node ls` there shows",
+        "it runs vxmesh 0.2 or older, and --behind-nat needs {} or later on all members: upgrade {host}, and run \
+         `vxmesh node ls` there to find other outdated hosts",
         Release::WITH_HIDDEN_HOSTS
     )
 }
@@ -89,8 +93,8 @@ pub(super) fn too_old_for_hidden_host(host: &str) -> String {
 pub(super) fn check_data_port(own: u16, at: SocketAddr, answer: &RpcResponse) -> Result<(), String> {
     match UnderlayAnswer::of(answer) {
         Some(UnderlayAnswer { data_port, .. }) if data_port != own => Err(format!(
-            "the member at {} has the data port {data_port} and this host {own}, so their containers could not reach \
-             each other: restart all daemons with the same --data-port",
+            "the member at {} uses data port {data_port}, but this host uses {own}, so their containers could not \
+             reach each other: restart all daemons with the same --data-port",
             at.ip()
         )),
         _ => Ok(()),

@@ -72,7 +72,7 @@ impl Control {
 
     fn log_received_range(&self, from: &NodeId, resource: IpamResource) {
         let (node, resource) = describe(&self.lock().node.machine, from, resource);
-        tracing::debug!(node, "got a share of the {resource}");
+        tracing::debug!(node, "received a share of the {resource}");
     }
 
     /// Tells the others of this host's profile, and transfers the ranges that they should have.
@@ -99,9 +99,9 @@ impl Control {
         let (node, resource) = describe(&self.lock().node.machine, to, resource);
         match response {
             RpcResponse::Refused(why) => {
-                tracing::debug!(node, "gave no share of the {resource}: {why}")
+                tracing::debug!(node, "did not hand over a share of the {resource}: {why}")
             }
-            _ => tracing::debug!(node, "gave a share of the {resource}"),
+            _ => tracing::debug!(node, "handed over a share of the {resource}"),
         }
     }
 }

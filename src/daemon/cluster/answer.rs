@@ -113,7 +113,11 @@ impl Control {
         // The handshake has proven the key. The request must name the same key.
         let newcomer = match entries.first() {
             Some(entry) if *named_key == exchange => entry.author,
-            _ => return RpcResponse::Refused("the join request has no entry, or not the handshake's key".to_owned()),
+            _ => {
+                return RpcResponse::Refused(
+                    "the join request has no entry, or its key does not match the handshake".to_owned(),
+                );
+            }
         };
 
         let (own, admits_hosts) = {
@@ -138,7 +142,9 @@ impl Control {
         let deadline = Instant::now() + DEFERRED_RULES_TIMEOUT;
         while self.lock().node.tables.endpoints_with_deferred_rules().next().is_some() {
             if Instant::now() >= deadline {
-                return RpcResponse::Refused("this host is starting, and does not apply all rules yet".to_owned());
+                return RpcResponse::Refused(
+                    "this host is still starting, and is not enforcing all rules yet".to_owned(),
+                );
             }
             tokio::time::sleep(DEFERRED_RULES_POLL_INTERVAL).await;
         }
@@ -180,5 +186,5 @@ fn refused(error: Error) -> RpcResponse {
 }
 
 fn may_only_join() -> RpcResponse {
-    RpcResponse::Refused("a host that is no member may only ask to join".to_owned())
+    RpcResponse::Refused("a host that is not a member can only send a join request".to_owned())
 }

@@ -53,8 +53,8 @@ pub(in crate::daemon) fn start(control: &Arc<Control>) -> Result<(), Error> {
     let has_joined = machine.replica().members().count() > 1;
     if has_joined && matches!(is_own_token, Ok(false)) {
         tracing::warn!(
-            "this host stays in its cluster, and {} has the token of another one: `vxmesh cluster token --quiet` \
-             prints the right one",
+            "this host is staying in its cluster, but {} contains another cluster's token: run `vxmesh cluster token \
+             --quiet` to get the correct token",
             fleet.token_file.display()
         );
     }
@@ -99,7 +99,7 @@ pub(super) async fn resume(control: &Arc<Control>) -> Result<(), Error> {
         true
     });
     if is_resumed {
-        tracing::info!("another cluster has this token, and this host's own is empty: it joins the other");
+        tracing::info!("this host is leaving its empty cluster to join another one with the same token");
         tokio::spawn(run(control.clone(), fleet));
     }
     Ok(())
@@ -185,8 +185,8 @@ async fn ask_all_listed(control: &Arc<Control>, token: &JoinToken, hosts: &[Stri
 fn why_waiting(answers: &BootstrapRound, hosts: &[String], replies: &[Vec<Reply>], port: u16) -> Error {
     if answers.callers.iter().any(|caller| is_in_name_range(caller.at.ip())) {
         return Error::conflict(
-            "this host waits for its cluster, whose members call from behind NAT: run `vxmesh cluster invite HOST` \
-             with its address on one of them",
+            "this host is waiting for its cluster, whose members are behind NAT: on one of them, run `vxmesh cluster \
+             invite HOST` with this host's address",
         );
     }
 
@@ -195,7 +195,10 @@ fn why_waiting(answers: &BootstrapRound, hosts: &[String], replies: &[Vec<Reply>
         silent.extend(silences(answers, host, replies));
     }
     for caller in answers.callers.iter().filter(|caller| caller.answer == BootstrapAnswer::Nothing) {
-        silent.push(format!("the member at {} calls, but does not answer", caller.at));
+        silent.push(format!(
+            "the member at {} can connect to this host, but does not answer connections from it",
+            caller.at
+        ));
     }
     Error::Failed(reason(hosts, port, &silent))
 }
@@ -211,7 +214,9 @@ pub(super) async fn resolve_all(control: &Control, hosts: &[String]) -> Vec<Vec<
 async fn resolve_listed(permits: &Semaphore, host: String, port: u16, is_ipv4: bool) -> Vec<SocketAddr> {
     let _permit = permits.acquire().await;
     let resolved = blocking(move || resolve(&host, port).map_err(Error::Failed)).await;
-    let mut addresses = resolved.inspect_err(|error| tracing::debug!("a host of `join`: {error}")).unwrap_or_default();
+    let mut addresses = resolved
+        .inspect_err(|error| tracing::debug!("cannot join through a host listed in `join`: {error}"))
+        .unwrap_or_default();
 
     addresses.order_by_key(|at| (at.is_ipv4() != is_ipv4, *at));
     addresses.dedup();
@@ -274,7 +279,7 @@ async fn ask(control: &Control, token: &JoinToken, at: SocketAddr) -> Reply {
                 answer => Ok(answer),
             }
         }
-        Err(e) if peer_rpc::is_wrong_token(&e) => Err("has another token"),
+        Err(e) if peer_rpc::is_wrong_token(&e) => Err("has a different token"),
         Err(_) => Err(NO_ANSWER),
     };
     Reply { at, result }
@@ -308,11 +313,13 @@ fn first_label(name: &str) -> String {
 /// Why the hosts of the list are no cluster yet, and what to do.
 fn reason(hosts: &[String], port: u16, silent: &[String]) -> String {
     if hosts.is_empty() {
-        return "this host waits for its cluster: run `vxmesh cluster invite HOST` for it on a member".to_owned();
+        return "this host is waiting for its cluster: on a member, run `vxmesh cluster invite HOST` with this host's \
+            address"
+            .to_owned();
     }
     if silent.is_empty() {
         let first = hosts.first().map_or("", |host| host);
-        return format!("this host waits for its cluster: {first} is about to set it up");
+        return format!("this host is waiting for its cluster: {first} is about to set it up");
     }
     let more = match silent.len().saturating_sub(MAX_LISTED_SILENT_HOSTS) {
         0 => String::new(),
@@ -320,8 +327,8 @@ fn reason(hosts: &[String], port: u16, silent: &[String]) -> String {
     };
     let named = silent[..silent.len().min(MAX_LISTED_SILENT_HOSTS)].join(", ");
     format!(
-        "this host waits for its cluster: {named}{more}; start the daemons there with the same token, see that they \
-         --advertise these addresses, and open UDP and TCP port {port}"
+        "this host is waiting for its cluster: {named}{more}; start the daemons on those hosts with the same token, \
+         check that they --advertise these addresses, and open UDP and TCP port {port}"
     )
 }
 
@@ -332,7 +339,7 @@ pub(super) fn read_token(path: &Path) -> Result<JoinToken, Error> {
     read.map_err(failed(format!("this host cannot join its cluster without the token in {path}")))?;
 
     let token = text::decode(&saved).and_then(|text| JoinToken::parse(&text).map_err(|error| error.to_string()));
-    token.map_err(|why| Error::invalid(format!("this host cannot join its cluster by {path}: {why}")))
+    token.map_err(|why| Error::invalid(format!("this host cannot join its cluster using {path}: {why}")))
 }
 
 fn warn_if_exposed(path: &Path) {
@@ -340,8 +347,8 @@ fn warn_if_exposed(path: &Path) {
     if is_open_to_others {
         let path = path.display();
         tracing::warn!(
-            "every user of this host can open {path}, and whoever has the token can join the cluster: run \
-             `chmod 600 {path}`"
+            "every user on this host can read {path}, and anyone with the token can join the cluster: run `chmod 600 \
+             {path}`"
         );
     }
 }
@@ -358,7 +365,7 @@ pub(in crate::daemon) fn problem(state: &DaemonState) -> Option<ActiveProblem> {
 pub(in crate::daemon) fn check_settled(state: &DaemonState) -> Result<(), Error> {
     match problem(state).filter(|_| state.node.tables.networks().next().is_none()) {
         None => Ok(()),
-        Some(wait) => Err(Error::conflict(format!("no network can be created yet: {}", wait.what))),
+        Some(wait) => Err(Error::conflict(format!("cannot create a network yet: {}", wait.what))),
     }
 }
 
@@ -377,8 +384,8 @@ impl Control {
     pub(super) fn found_cluster(&self) -> Result<(), Error> {
         if self.options.fleet.as_ref().is_some_and(|fleet| fleet.join.is_empty()) {
             return Err(Error::conflict(
-                "this host has the token of a cluster that may exist, and must not set up a second one: run `vxmesh \
-                 cluster invite HOST` on a member, or restart the daemon without token-file",
+                "this host has the token of a cluster that may already exist, so it will not set up a second one: run \
+                 `vxmesh cluster invite HOST` on a member, or restart the daemon without token-file",
             ));
         }
         // No undo after a disk error: the host admits no members until the state is written.
@@ -386,14 +393,14 @@ impl Control {
             let cluster = &mut state.cluster;
             if cluster.stored_identity.tag == cluster.tag.0 {
                 let why = problem(state).map_or_else(String::new, |wait| wait.what);
-                return Err(Error::conflict(format!("no cluster can be set up yet: {why}")));
+                return Err(Error::conflict(format!("cannot set up a cluster yet: {why}")));
             }
             cluster.stored_identity.tag = cluster.tag.0;
             state.node.machine.set_waiting(false);
             state.journal.rewrite_all_entries();
             Ok(())
         })?;
-        tracing::info!("set up the cluster of the configuration");
+        tracing::info!("set up the cluster described in the configuration");
         Ok(())
     }
 }

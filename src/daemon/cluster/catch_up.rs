@@ -144,12 +144,15 @@ impl Control {
         let machine = &self.lock().node.machine;
         let mut notes = Vec::new();
         if !away.is_empty() {
-            notes.push(format!("the change holds on {} only once it answers again", sorted_names(machine, &away)));
+            notes.push(format!(
+                "the change will not take effect on {} until contact is restored",
+                sorted_names(machine, &away)
+            ));
         }
         if !unconfirmed.is_empty() {
             notes.push(format!(
-                "the change is not confirmed by {}, where the old rules may still hold: see `vxmesh status` here and \
-                 there",
+                "the change was not confirmed by {}, where the old rules may still apply: check `vxmesh status` on \
+                 this host and on each host listed",
                 sorted_names(machine, &unconfirmed)
             ));
         }

@@ -97,18 +97,21 @@ pub(super) fn translated(own: &NodeBody, local: IpAddr, seen: IpAddr, config_fil
     }
     let remedy = match seen == local {
         true => format!(
-            "there is no NAT between the two, so restart this daemon without --listen, and with --advertise {local}"
+            "there is no NAT between the two hosts, so restart this daemon with --advertise {local} and without \
+             --listen"
         ),
         false => format!("if the public address has changed, restart this daemon with --advertise {seen}"),
     };
-    format!("sees this host at {seen} instead of the advertised {advertised}, and drops its plain frames: {remedy}")
+    format!(
+        "sees this host at {seen} instead of the advertised {advertised}, and drops its unencrypted frames: {remedy}"
+    )
 }
 
 /// The options for a host behind NAT. `whose` daemon it is: "this" or "its".
 fn nat_remedy(whose: &str, file: impl Display, public: impl Display, local: IpAddr) -> String {
     format!(
         "restart {whose} daemon with --behind-nat (`behind-nat = true` in {file}), or with --advertise {public} \
-         --listen {local} (the keys `advertise` and `listen`) if the ports are forwarded to it"
+         --listen {local} if the ports are forwarded"
     )
 }
 
@@ -116,12 +119,12 @@ fn nat_remedy(whose: &str, file: impl Display, public: impl Display, local: IpAd
 pub(super) fn remedy(node: &NodeBody, source: IpAddr) -> String {
     let name = &node.name;
     let port = node.control.port();
-    let open = format!("open TCP and UDP {port} to {name} in firewalls and security groups");
+    let open = format!("open TCP and UDP port {port} for {name} in firewalls and security groups");
     match source == node.vtep {
-        true => format!("{open}, and forward them if it is behind NAT"),
+        true => format!("{open}, and forward the port if that host is behind NAT"),
         false => format!(
-            "{name} connects from {source}, so restart its daemon with --advertise {source} if that is its address; if \
-             it is behind NAT, {}; or else {open}",
+            "{name} connects from {source}: if that is its own address, restart its daemon with --advertise {source}; \
+             if it is behind NAT, {}; otherwise {open}",
             nat_remedy("its", "its vxmesh.toml", source, node.vtep)
         ),
     }

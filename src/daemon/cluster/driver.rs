@@ -45,7 +45,7 @@ impl ControlSockets {
     /// Binds all sockets. Call this on the runtime.
     pub(in crate::daemon) fn bind(at: SocketAddr) -> Result<ControlSockets, Error> {
         ControlSockets::open(at).map_err(failed(format!(
-            "cannot bind the control port at {at}; end the other daemon, or give another --gossip-port"
+            "cannot bind the control port on {at}; stop the other daemon, or choose a different --gossip-port"
         )))
     }
 

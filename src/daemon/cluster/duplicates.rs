@@ -35,7 +35,7 @@ impl Control {
     pub(super) fn on_clone_found(&self, at: SocketAddr) {
         self.record_incident(codes::clone_found(at.ip()));
         if let Err(e) = self.renew_keys() {
-            tracing::error!("cannot renew the keys that a clone of this host may have: {e}");
+            tracing::error!("cannot replace the keys that a clone of this host may share: {e}");
         }
     }
 
@@ -56,7 +56,7 @@ impl Control {
         match renamed {
             Ok(()) => self.record_incident(codes::clone_renamed(other.ip(), held.len())),
             // The state machine asks again to be admitted.
-            Err(e) => tracing::warn!("this host cannot become a node of its own yet: {e}"),
+            Err(e) => tracing::warn!("this host cannot become a separate member yet: {e}"),
         }
     }
 }

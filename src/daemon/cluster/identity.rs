@@ -91,7 +91,7 @@ impl Control {
         let started = since.saturating_sub(self.started.elapsed());
         let before = self.lock().started_at;
         if before.is_some_and(|before| started > before + REKEY_CLOCK_STEP) {
-            tracing::info!("the clock was set forward: this host makes new keys for encrypted networks");
+            tracing::info!("the clock jumped forward: this host is generating new keys for encrypted networks");
             self.renew_keys()?;
         }
         self.lock().started_at = Some(started);

@@ -86,7 +86,7 @@ impl Control {
             [SignedEntry { author, body: Some(EntryBody::Node(node)), .. }] if !is_hidden(author, node.vtep) => {
                 (*author, node.clone())
             }
-            _ => return Err("it has not described itself as a public host".to_owned()),
+            _ => return Err("it did not identify itself as a public host".to_owned()),
         };
         let identity = self.identity();
         self.check_admissible(&identity, token, at, id, &invited).await?;
@@ -102,7 +102,7 @@ impl Control {
         self.stored().await.map_err(|error| error.to_string())?;
         if let Err(why) = send_welcome(&identity, token, at, welcome_entries).await {
             return Err(format!(
-                "it is admitted as node {id:?}, but has not confirmed that ({why}): repeat the command"
+                "it was admitted with the id {id:?}, but did not confirm ({why}): run the command again"
             ));
         }
         Ok(id)
@@ -122,7 +122,7 @@ impl Control {
         // `invited.exchange` is the X25519 key that the host will use as a member. The handshake used its present key,
         // so nothing proves that it owns the new one: at least refuse the key of another node.
         if self.peer_by_x25519_key(&invited.exchange).is_some_and(|holder| holder != id) {
-            return Err("it claims the key of another node".to_owned());
+            return Err("it presented another host's key".to_owned());
         }
 
         // Its data port must be the same, and its advertised address reachable. `peer_rpc::join` sends any request over
@@ -145,7 +145,7 @@ impl Control {
         let identity = state.cluster.newcomer()?.identity();
         match RpcRequest::to_join(&identity, state.node.machine.own()) {
             RpcRequest::Join { entries, .. } => Ok(RpcResponse::Entries(entries)),
-            _ => Err(Error::Failed("the host cannot describe itself".to_owned())),
+            _ => Err(Error::Failed("cannot build the join request".to_owned())),
         }
     }
 
@@ -165,7 +165,7 @@ impl Control {
             let admission = EntryKey::Member(newcomer.identity().id());
             entries.iter().any(|entry| entry.key == admission)
         });
-        let newcomer = admitted.ok_or_else(|| Error::conflict("its daemon has restarted meanwhile"))?;
+        let newcomer = admitted.ok_or_else(|| Error::conflict("its daemon restarted in the meantime"))?;
         self.restart_cluster_state(state, StoredIdentity { tag: state.cluster.tag.0, ..newcomer }, entries)
     }
 
@@ -173,7 +173,7 @@ impl Control {
     /// a replaced server that is alone on its own `join` list has taken itself for the first of a new cluster.
     fn check_invitable(&self, state: &DaemonState) -> Result<(), Error> {
         if self.options.fleet.is_none() {
-            return Err(Error::conflict("its daemon waits for no cluster: restart it with --token-file"));
+            return Err(Error::conflict("its daemon is not waiting for a cluster: restart it with --token-file"));
         }
         if let Some(problem) = state.address_problem() {
             return Err(Error::conflict(format!("it says: {}", problem.what)));
@@ -201,7 +201,7 @@ fn token_for_invitation(state: &DaemonState) -> Result<JoinToken, Error> {
     state.node.check_not_removed()?;
     match state.token() {
         Some(token) if !state.node.machine.is_waiting() => Ok(token),
-        _ => Err(Error::conflict("this host waits for its cluster itself: run the command on a member")),
+        _ => Err(Error::conflict("this host is still waiting for its own cluster: run the command on a member")),
     }
 }
 
@@ -212,8 +212,8 @@ fn not_invited(host: &str, why: &str) -> Error {
 fn why_invitation_failed(at: SocketAddr, error: &io::Error) -> String {
     if peer_rpc::is_wrong_token(error) {
         return format!(
-            "{at} does not have this cluster's token: save what `vxmesh cluster token --quiet` prints in a file there, \
-             and restart its daemon with `token-file` in vxmesh.toml"
+            "{at} does not have this cluster's token: save the output of `vxmesh cluster token --quiet` to a file on \
+             that host, and restart its daemon with `token-file` in vxmesh.toml"
         );
     }
     let port = at.port();

@@ -42,7 +42,8 @@ impl From<JoinFailure> for Error {
     fn from(failure: JoinFailure) -> Error {
         match failure {
             JoinFailure::OtherCluster(host) => Error::conflict(format!(
-                "{host} has this cluster's token, but is in another cluster: `vxmesh status` there says what to do"
+                "{host} has this cluster's token, but is in another cluster: run `vxmesh status` there to see what to \
+                 do"
             )),
             JoinFailure::Failed(e) => e,
         }
@@ -98,7 +99,7 @@ impl Control {
     pub(super) fn join(&self, request: &api::ClusterJoin) -> Result<Option<String>, Error> {
         let token = JoinToken::parse(request.token.trim()).map_err(|e| Error::invalid(e.to_string()))?;
         if request.hosts.is_empty() {
-            return Err(Error::invalid("no member is named to join by: give a HOST"));
+            return Err(Error::invalid("no member to join was given: specify a HOST"));
         }
 
         let is_member = is_member_of(&self.lock(), &token)?;
@@ -112,7 +113,7 @@ impl Control {
                 // Provisioning tools repeat their commands, even with a token that was rotated since. On a healthy
                 // member that must not be an error.
                 Err(JoinFailure::Failed(e)) if !has_lost_contact => {
-                    return Ok(Some(format!("this host is a member already, and {e}")));
+                    return Ok(Some(format!("this host is already a member, and {e}")));
                 }
                 Err(JoinFailure::Failed(e)) => return Err(e),
             }
@@ -211,7 +212,7 @@ impl Control {
                 HostOutcome::Problem(why) => problems.push(format!("{host}: {why}")),
             }
         }
-        Err(Error::Failed(format!("no cluster was joined: {}", problems.join("; "))).into())
+        Err(Error::Failed(format!("cannot join the cluster: {}", problems.join("; "))).into())
     }
 
     /// Asks the member `host` to admit this host, at each of its addresses in turn. An error is a refusal. Blocks.
@@ -245,7 +246,7 @@ impl Control {
     fn vtep_for_joining(&self) -> Result<IpAddr, Error> {
         let state = self.lock();
         match state.address_problem() {
-            Some(problem) => Err(Error::conflict(format!("no cluster was joined, because {}", problem.what))),
+            Some(problem) => Err(Error::conflict(format!("cannot join the cluster, because {}", problem.what))),
             None => Ok(state.vtep()),
         }
     }
@@ -347,7 +348,7 @@ impl Control {
             Ok(RpcResponse::Refused(why)) => Err(not_admitted(host, &self.explain_refusal(at, seen_at, why))),
             Ok(RpcResponse::Removed(_)) => Err(not_admitted(
                 host,
-                "it was removed long ago: run `vxmesh cluster leave --force` here, and join again",
+                "this host was removed long ago: run `vxmesh cluster leave --force` on this host, and join again",
             )),
             response => Ok(JoinAnswer::Undecided(response)),
         }
@@ -386,7 +387,9 @@ impl Control {
         let is_own_address = self.has_global_address(ip);
         let error = match answer {
             Ok(RpcResponse::Waiting(_)) => {
-                return format!("{at} belongs to no cluster yet: `vxmesh status` there says what it waits for");
+                return format!(
+                    "{at} is not in a cluster yet: run `vxmesh status` there to see what it is waiting for"
+                );
             }
             Ok(_) => return "it sent an unexpected response to the join request".to_owned(),
             Err(error) => error,
@@ -394,8 +397,8 @@ impl Control {
 
         if is_own_address {
             return format!(
-                "{ip} is an address of this host itself: if the member has it too, as all machines of Vagrant do, \
-                 restart each daemon with --advertise and the interface that leads to the others"
+                "{ip} is one of this host's own addresses: if the member has the same address (common with Vagrant), \
+                 restart each daemon with --advertise set to the interface that connects the hosts"
             );
         }
 
@@ -418,18 +421,18 @@ impl Control {
                 let remedy = admission::no_common_family(needs_ipv4);
                 format!("{at} cannot be reached ({error}): if this host is online, {remedy}")
             }
-            _ if is_hang_up(error) => format!("{at} is too busy to answer: try again, or name another member"),
+            _ if is_hang_up(error) => format!("{at} is too busy to answer: try again, or use another member"),
             _ if is_wrong_token(error) => format!(
-                "{at} did not accept the token: it is wrong or was rotated; `vxmesh cluster token` on a member prints \
-                 the one that counts"
+                "{at} did not accept the token, which is wrong or was rotated: run `vxmesh cluster token` on a member \
+                 to get the current one"
             ),
             ErrorKind::ConnectionRefused => format!(
-                "{at} cannot be reached ({error}): is its daemon running, with this address for --advertise, and is \
-                 TCP port {port} open?"
+                "{at} cannot be reached ({error}): is its daemon running with this address as --advertise, and is TCP \
+                 port {port} open?"
             ),
             _ => format!(
-                "{at} cannot be reached ({error}): is its daemon running, and is TCP port {port} open? If hosts reach \
-                 each other by another address, restart their daemons with --advertise"
+                "{at} cannot be reached ({error}): is its daemon running, and is TCP port {port} open? If the hosts \
+                 reach each other at different addresses, restart their daemons with --advertise"
             ),
         }
     }
@@ -475,7 +478,7 @@ pub(super) fn resolve(host: &str, default: u16) -> Result<Vec<SocketAddr>, Strin
         Some((_, port)) if port.parse::<u16>().is_ok() => host.to_owned(),
         _ => format!("{host}:{default}"),
     };
-    look_up_host(&with_port).map_err(|e| format!("it has no address ({e}): give its underlay address"))
+    look_up_host(&with_port).map_err(|e| format!("it has no address ({e}): specify its underlay address"))
 }
 
 /// Whether this host belongs to the cluster of a token already. Fails if the cluster has removed
@@ -497,15 +500,15 @@ pub(super) fn check_alone(state: &DaemonState) -> Result<(), Error> {
     let members = state.node.machine.replica().members().count();
     if members > 1 {
         return Err(Error::conflict(format!(
-            "this host is a member of a cluster of {members} already: leave it first with `vxmesh cluster leave`"
+            "this host is already in a cluster of {members} hosts: leave it first with `vxmesh cluster leave`"
         )));
     }
     let names: Vec<&str> = state.node.tables.networks().map(|n| n.name.as_str()).collect();
     match names.len() {
         0 => Ok(()),
         n => Err(Error::conflict(format!(
-            "joining would take this host's own {} from it: {}; remove what is not needed with `vxmesh network rm \
-             NETWORK`, and create on the cluster what is",
+            "joining would discard this host's own {}: {}; run `vxmesh network rm NETWORK` for each, and recreate any \
+             that you need after joining",
             if n == 1 { "network".to_owned() } else { format!("{n} networks") },
             names[..n.min(5)].join(", ")
         ))),

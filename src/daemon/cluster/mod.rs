@@ -125,8 +125,8 @@ impl Control {
         let stored = self.stored();
         self.runtime.spawn(async move {
             let stored = stored.await.map_err(|_| {
-                "all members agree, but this host cannot write its state: the \
-                removal counts once it can, unless the daemon is restarted before"
+                "all members agreed, but this host cannot write its state: the removal will take effect once the state \
+                 is written, unless the daemon restarts first"
                     .to_owned()
             });
             // The caller may have gone.

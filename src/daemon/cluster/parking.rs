@@ -152,7 +152,7 @@ async fn park(control: &Control, place: &ParkingPlace) -> io::Result<TcpStream> 
 /// Keeps the outcome of an attempt for `status`.
 fn record_outcome(control: &Control, relay: &NodeId, outcome: Result<(), &io::Error>) {
     let outcome = outcome.map_err(|error| match error.kind() {
-        ErrorKind::TimedOut => "TCP gets no answer".to_owned(),
+        ErrorKind::TimedOut => "the TCP connection timed out".to_owned(),
         _ => error.to_string(),
     });
     control.lock().cluster.diagnoses.relays.insert(*relay, outcome);

@@ -22,12 +22,12 @@ impl Control {
     pub(super) async fn answer_question(self: &Arc<Self>, peer: NodeId, query: &str) -> RpcResponse {
         let name = &self.options.name;
         let Ok(_permit) = PEER_QUERY_PERMITS.try_acquire() else {
-            return RpcResponse::Refused(format!("host {name} has too many questions: try again"));
+            return RpcResponse::Refused(format!("host {name} is handling too many requests: try again"));
         };
         let Ok(query) = serde_json::from_slice(query.as_bytes()) else {
             let version = env!("CARGO_PKG_VERSION");
             return RpcResponse::Refused(format!(
-                "host {name} runs vxmesh {version}, and does not know this question: upgrade it"
+                "host {name} runs vxmesh {version}, which does not support this request: upgrade it"
             ));
         };
 
@@ -100,5 +100,5 @@ impl Control {
 }
 
 fn json(answer: impl Serialize) -> Result<String, Error> {
-    serde_json::to_string(&answer).map_err(failed("the answer cannot be written as JSON"))
+    serde_json::to_string(&answer).map_err(failed("cannot encode the response as JSON"))
 }

@@ -97,9 +97,11 @@ impl Control {
         let machine = &state.node.machine;
         let name = machine.name_of(&id);
         match machine.replica().node(&id) {
-            _ if id == machine.me() => Err(Error::invalid(format!("{name} is this host: name another node"))),
+            _ if id == machine.me() => Err(Error::invalid(format!("{name} is this host: specify another host"))),
             Some(node) => Ok((id, name, node.clone())),
-            None => Err(Error::conflict(format!("nothing is known of node {name} yet: wait until it has been heard"))),
+            None => {
+                Err(Error::conflict(format!("nothing is known about host {name} yet: wait until it has made contact")))
+            }
         }
     }
 

@@ -215,7 +215,7 @@ fn without_sign_of_life(state: &DaemonState, now: Now, id: &NodeId) -> ActivePro
 
     // If this host has another address, too, neither finds the other.
     let if_moved = match machine.up().is_empty() {
-        true => ", run `vxmesh cluster join --token - HOST` with its new address if it has one",
+        true => ", run `vxmesh cluster join --token - HOST` with its new address if it has moved",
         false => "",
     };
     codes::silent_public(&name, if_moved, port, quorum::removal_command(machine, now, &[reference(state, id)]))
@@ -249,7 +249,7 @@ fn lost_containers(machine: &ClusterState, id: &NodeId, new: NodeId) -> String {
     let names: Vec<&str> = lost.map(|(_, name)| name).take(MAX_NAMES_PER_PROBLEM).collect();
     match names.is_empty() {
         true => String::new(),
-        false => format!("attach its containers there again ({}), and ", names.join(", ")),
+        false => format!("reattach its containers there ({}), and ", names.join(", ")),
     }
 }
 
@@ -306,14 +306,16 @@ fn blocked_data_ports(state: &DaemonState, now: Now, port: u16) -> Vec<ActivePro
         let if_stopped = match causes::of(state, &id) {
             UnreachableCause::None => "",
             // When many hosts stop at once, the failure detector takes a while to reach each of them.
-            UnreachableCause::NoAnswer => "TCP gets no answer either, so see that the other daemon runs, and ",
+            UnreachableCause::NoAnswer => {
+                "TCP does not get through either, so check that the other daemon is running, and "
+            }
             // Another data port or a wrong address closes the path too, and has a problem of its own.
             _ => continue,
         };
 
         // An older release cannot be asked for its VXLAN port, so the user must compare the two.
         let if_other_port = match machine.release_of(&id) < Release::WITH_UNDERLAY_QUESTION {
-            true => ", and see that both daemons have the same --data-port",
+            true => ", and check that both daemons have the same --data-port",
             false => "",
         };
 

@@ -16,11 +16,11 @@ pub(super) fn removal_command(machine: &ClusterState, now: Now, nodes: &[String]
     match machine.removal_advice(now) {
         RemovalAdvice::Remove => format!("`vxmesh node rm {nodes}`"),
         RemovalAdvice::Invite => {
-            format!("`vxmesh node rm {nodes}`, after `vxmesh cluster invite HOST` of a new public host")
+            format!("`vxmesh node rm {nodes}`, after adding a public host with `vxmesh cluster invite HOST`")
         }
         RemovalAdvice::Recover(lost) => format!(
-            "`vxmesh cluster recover` on each remaining host, which removes {} for good, and splits the cluster if \
-             this host is only cut off",
+            "`vxmesh cluster recover` on each remaining host (this permanently removes {}, and splits the cluster if \
+             this host is merely disconnected)",
             listed(lost.iter().map(|id| machine.name_of(id)))
         ),
     }

@@ -47,7 +47,9 @@ pub(in crate::daemon) async fn run(control: Arc<Control>) {
 async fn call_by_name(control: &Control, host: String) {
     let port = control.options.gossip_port;
     let found = blocking(move || resolve(&host, port).map_err(Error::Failed)).await;
-    let mut addresses = found.inspect_err(|e| tracing::debug!("a host of `join`: {e}")).unwrap_or_default();
+    let mut addresses = found
+        .inspect_err(|e| tracing::debug!("cannot rejoin through a host listed in `join`: {e}"))
+        .unwrap_or_default();
     // The state machine calls the addresses that it knows.
     addresses.retain(|at| control.lock().nodes().all(|node| node.control != *at));
     for at in addresses.into_iter().take(MAX_GUESSES) {

@@ -102,8 +102,8 @@ impl Control {
         }
 
         let warning = format!(
-            "the new subnet was chosen without the routes of {}, which did not answer: if it overlaps one there, \
-             create the network again with --subnet",
+            "the new subnet was chosen without checking the routes of {}, which did not answer: if the subnet overlaps \
+             a route there, recreate the network with --subnet",
             listed(&used.silent)
         );
         tracing::warn!("{warning}");

@@ -30,7 +30,7 @@ impl Control {
             };
             if state.node.machine.replica().members().count() > 1 {
                 return Err(Error::conflict(
-                    "this host is a member of a cluster already: see `vxmesh cluster inspect`, or leave first with \
+                    "this host is already a member of a cluster: see `vxmesh cluster inspect`, or leave first with \
                      `vxmesh cluster leave`",
                 ));
             }
@@ -60,7 +60,7 @@ impl Control {
         let state = self.lock();
         state.node.check_not_removed()?;
         let Some(token) = state.token() else {
-            return Err(Error::Failed("this host's cluster has no token: rotate it".to_owned()));
+            return Err(Error::Failed("this host's cluster has no token: rotate the token to create one".to_owned()));
         };
         let token = token.reveal().to_string();
         let machine = &state.node.machine;
@@ -199,7 +199,7 @@ fn find_removable_nodes(state: &DaemonState, references: &str) -> Result<Vec<Nod
     if let Some(up) = nodes.iter().find(|id| state.node.machine.is_up(id)) {
         let name = state.node.machine.name_of(up);
         return Err(Error::conflict(format!(
-            "node {name} is up: let it leave with `vxmesh cluster leave` there, or stop its daemon first"
+            "host {name} is up: run `vxmesh cluster leave` there, or stop its daemon first"
         )));
     }
     Ok(nodes)
@@ -211,8 +211,8 @@ fn check_not_the_last_relay(state: &DaemonState) -> Result<(), Error> {
     let hidden = machine.replica().others().filter(|id| machine.is_hidden(id)).count();
     match hidden > 1 && machine.removed_by().is_none() && machine.public_members().eq([machine.me()]) {
         true => Err(Error::conflict(format!(
-            "this is the last public member, and the {hidden} hosts behind NAT need one to reach each other: let \
-             another public host join first, or give --force"
+            "this is the last public member, and the {hidden} hosts behind NAT need a public member to reach each \
+             other: add another public host first, or use --force"
         ))),
         false => Ok(()),
     }
@@ -237,12 +237,12 @@ fn check_pools(pools: &DefaultPools) -> Result<(), Error> {
     }
     if !(8..=29).contains(&pools.length) {
         return Err(Error::invalid(format!(
-            "subnets of /{} are too large or too small: use a mask length from 8 to 29",
+            "the mask length /{} is out of range: use a value from 8 to 29",
             pools.length
         )));
     }
     if pools.pools.len() > 64 {
-        return Err(Error::invalid("more than 64 address pools: use larger ones"));
+        return Err(Error::invalid("more than 64 address pools were given: use fewer, larger pools"));
     }
     Ok(())
 }
@@ -262,13 +262,13 @@ pub(in crate::daemon) fn find_node(state: &DaemonState, reference: &str) -> Resu
     match *found {
         [one] => Ok(one),
         [] => {
-            let why = format!("there is no node {reference:?}: `vxmesh node ls` shows those there are");
+            let why = format!("there is no host {reference:?}: run `vxmesh node ls` to list the hosts");
             Err(Refusal::NotFound(why).into())
         }
         _ => {
             let ids: Vec<String> = found.iter().take(10).map(|id| format!("{id:?}")).collect();
             Err(Error::conflict(format!(
-                "{} nodes are meant by {reference:?}: choose one by its id, {}",
+                "{} hosts match {reference:?}: specify one by its id ({})",
                 found.len(),
                 ids.join(" or ")
             )))

@@ -54,7 +54,7 @@ impl Control {
             let object = listed(batch.iter().map(|(object, _)| object.clone()));
             // A full disk, or another user's command in between.
             let warning = self.run_batch(batch).map_err(|e| {
-                let sentence = format!("{object}: {e}; {done} of {count} changes are made: apply the file again");
+                let sentence = format!("{object}: {e}; {done} of {count} changes were applied: apply the file again");
                 if matches!(e, Error::Refused(_)) { Error::conflict(sentence) } else { Error::Failed(sentence) }
             })?;
 

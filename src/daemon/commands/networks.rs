@@ -125,7 +125,7 @@ impl Control {
     pub fn add_vtep(&self, network: &str, vtep: IpAddr) -> Result<(), Error> {
         if self.options.behind_nat {
             return Err(Error::conflict(format!(
-                "this host is behind NAT and takes no plain VXLAN, so {vtep} cannot reach it: add the VTEP on a \
+                "this host is behind NAT and does not accept plain VXLAN, so {vtep} cannot reach it: add the VTEP on a \
                  public member"
             )));
         }

@@ -104,7 +104,9 @@ impl Control {
         let machine = &self.lock().node.machine;
         let missing = busy_by_host.into_keys().map(|host| api::MissingNode {
             node_name: machine.name_of(&host),
-            reason: errors.remove(&host).unwrap_or_else(|| "it has not confirmed that its flows are over".to_owned()),
+            reason: errors
+                .remove(&host)
+                .unwrap_or_else(|| "it did not confirm that its connections have closed".to_owned()),
         });
         api::DrainedNode {
             name: machine.name_of(&node),
@@ -156,7 +158,7 @@ impl Control {
 
         if !node.is_drained(drained) {
             return Err(Error::conflict(format!(
-                "node {} was made active or removed while it was drained: see `vxmesh node ls`",
+                "host {} was reactivated or removed while it was being drained: see `vxmesh node ls`",
                 node.machine.name_of(&drained)
             )));
         }
@@ -250,8 +252,8 @@ impl Control {
         while self.lock().node.is_drained(node) != drained {
             if Instant::now() >= deadline {
                 return Err(Error::Failed(format!(
-                    "node {reference} has changed its availability, but this host has not heard of it: see `vxmesh \
-                     status`, and try again"
+                    "host {reference} changed its availability, but this host has not received the update yet: check \
+                     `vxmesh status` and try again"
                 )));
             }
             std::thread::sleep(AVAILABILITY_POLL_INTERVAL);

@@ -32,7 +32,7 @@ fn reload(control: &Control, load: &LoadOptions) {
     let new = match load() {
         Ok(new) => new,
         Err(e) => {
-            tracing::error!("SIGHUP: the old settings stay: {e}");
+            tracing::error!("SIGHUP: keeping the previous settings: {e}");
             return control.report_problems(ProblemSource::Config, vec![codes::config_refused(e)]);
         }
     };
@@ -52,7 +52,7 @@ fn reload(control: &Control, load: &LoadOptions) {
 
     if !fixed.is_empty() {
         let keys = fixed.join(", ");
-        tracing::warn!("SIGHUP cannot change {keys}: restart the daemon for that");
+        tracing::warn!("a reload (SIGHUP) cannot change {keys}: restart the daemon to apply the change");
     }
-    tracing::info!("SIGHUP: allow-egress, allow-privileged-ports, uplink, dns and log-level are applied");
+    tracing::info!("SIGHUP: reloaded allow-egress, allow-privileged-ports, uplink, dns and log-level");
 }

@@ -63,8 +63,8 @@ impl CpuSample {
     /// The shortage between two samples, with its remedy. A quota comes first, since no weight helps against it.
     fn note_since(&self, earlier: &CpuSample) -> Option<String> {
         if self.throttled_periods > earlier.throttled_periods + MAX_THROTTLED_PERIODS {
-            let note = "a cgroup's CPU quota throttles the daemon, which delays all containers' packets: raise or \
-                        remove CPUQuota of its unit or slice, or --cpus of its container";
+            let note = "a cgroup CPU quota is throttling the daemon, which delays packets for all containers: raise or \
+                remove the limit (CPUQuota on the daemon's unit or slice, or --cpus on its container)";
             return Some(note.to_owned());
         }
 
@@ -75,8 +75,8 @@ impl CpuSample {
             return None;
         }
         Some(format!(
-            "a worker waits for a core {percent} % of the time, which delays packets: raise CPUWeight of the daemon's \
-             unit and of its slice, or limit the containers' CPU time"
+            "a worker is waiting for a CPU {percent} % of the time, which delays packets: raise CPUWeight on the \
+             daemon's unit and slice, or limit the containers' CPU time"
         ))
     }
 }
@@ -97,7 +97,7 @@ mod tests {
         let note = |wait_ms, periods| sample(start + CPU_SAMPLE_INTERVAL, wait_ms, periods).note_since(&earlier);
 
         assert_eq!(note([9900, 900], 103), None);
-        assert!(note([9000, 3000], 100).unwrap().contains("waits for a core 60 %"));
+        assert!(note([9000, 3000], 100).unwrap().contains("is waiting for a CPU 60 %"));
         assert!(note([9000, 3000], 140).unwrap().contains("CPUQuota"));
     }
 }

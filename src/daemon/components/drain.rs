@@ -126,7 +126,7 @@ impl Drains {
         let holder = self.shared.lock().node.remote_nodes.get(&id).copied();
         match holder {
             Some(holder) if holder == peer => RpcResponse::Flows(self.flows_to(&id, reset).await),
-            Some(_) => RpcResponse::Refused("another host holds that endpoint".to_owned()),
+            Some(_) => RpcResponse::Refused("that endpoint is on another host".to_owned()),
             // The endpoint is unknown here, or hidden, so this host sends nothing to it.
             None => RpcResponse::Flows(0),
         }

@@ -137,7 +137,7 @@ fn publish_backend_health(state: &mut DaemonState, now: Now, id: &Id, standing: 
         endpoint = endpoint.name,
         service = service.unwrap_or_default(),
         "{}",
-        format!("the backend is {standing:?}, and was {:?}", membership.standing).to_lowercase()
+        format!("the backend is now {standing:?} (was {:?})", membership.standing).to_lowercase()
     );
     membership.standing = standing;
     state.node.publish_endpoint(now, &endpoint);

@@ -16,14 +16,16 @@ pub(super) fn rule_text(tables: &Tables, denial: Denial) -> String {
             denial.rule().and_then(|id| tables.describe_rule(id)).unwrap_or_else(|| cause.to_string())
         }
         DenialCause::ServerName => {
-            "the TLS server name or HTTP host is not an allowed name that was resolved to this address".into()
+            "the TLS server name or HTTP host is not one of the allowed names for this address".into()
         }
         DenialCause::AnswerExpired => {
-            "the DNS answer with this address expired hours ago; resolve the name again".into()
+            "the DNS answer that contained this address expired hours ago; resolve the name again".into()
         }
-        DenialCause::Flood => "broadcast and multicast would also reach containers that a rule denies".into(),
-        DenialCause::Opaque => "the frame is not IP, hides its ports, or goes to the MAC of another address".into(),
-        DenialCause::TableFull => "the table of connections is full".into(),
+        DenialCause::Flood => "broadcast and multicast would also reach containers that are denied by a rule".into(),
+        DenialCause::Opaque => {
+            "the frame is not IP, has unreadable ports, or has mismatched destination MAC and IP addresses".into()
+        }
+        DenialCause::TableFull => "the connection table is full".into(),
     }
 }
 
@@ -56,7 +58,7 @@ fn sentence(container: &str, attempt: &DeniedAttempt, name: Option<&str>) -> Str
         (false, false) => "refused",
     };
     let Some((number, at)) = attempt.connection else {
-        return format!("policy {verb} a DNS query of {container} for {}", name.unwrap_or_default());
+        return format!("policy {verb} a DNS query from {container} for {}", name.unwrap_or_default());
     };
 
     let peer = name.map_or_else(|| at.ip().to_string(), |name| format!("{name} ({})", at.ip()));

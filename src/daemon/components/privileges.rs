@@ -47,7 +47,7 @@ pub(in crate::daemon) fn drop_root(
     // The uid alone does not prove root: under `podman unshare`, a plain user has uid 0. `UserDirs::find` detects that
     // case.
     if !geteuid().is_root() || UserDirs::find().is_some() {
-        return Err(Error::Setup(format!("only root can become user {name:?}: run this as root, or leave out --user")));
+        return Err(Error::Setup(format!("only root can switch to user {name:?}: run this as root, or omit --user")));
     }
     if name == "root" {
         return Ok(None);
@@ -77,7 +77,7 @@ pub(in crate::daemon) fn drop_root(
 
     let confinement = confinement::confine(&user, &[dir]).map_err(|e| {
         Error::Setup(format!(
-            "cannot become user {name:?} ({e}): give the daemon CAP_SETUID and CAP_SETGID, or leave out --user"
+            "cannot switch to user {name:?} ({e}): give the daemon CAP_SETUID and CAP_SETGID, or omit --user"
         ))
     })?;
     CONFINEMENT.get_or_init(|| confinement);
@@ -92,7 +92,7 @@ fn watch(mut helper: Child) -> Result<HelperGuard, Error> {
     let thread = thread::Builder::new().name("helper-end".to_owned()).spawn(move || {
         let how = helper.wait().map_or_else(|e| e.to_string(), |status| status.to_string());
         if !IS_ENDING.load(Relaxed) {
-            let why = format!("the root helper has ended ({how}), so the daemon ends too: start it again");
+            let why = format!("the root helper exited ({how}), so the daemon is exiting too: start the daemon again");
             tracing::error!("{why}");
             systemd::give_up(started, &why);
             std::process::exit(1);

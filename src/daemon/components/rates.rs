@@ -26,12 +26,12 @@ impl DaemonShared {
                 (None, Some(rate)) => format!("{rate} in"),
                 (Some(_), Some(_)) => reached.to_string(),
             };
-            notes.push(format!("{name} is held back by its own rate, {rates}"));
+            notes.push(format!("{name} is being throttled by its rate limit, {rates}"));
         }
 
         if notes.len() > MAX_NAMED_HELD_BACK + 1 {
             let more = notes.drain(MAX_NAMED_HELD_BACK..).count();
-            notes.push(format!("{more} more containers are held back by their own rates"));
+            notes.push(format!("{more} more containers are being throttled by their rate limits"));
         }
         notes
     }

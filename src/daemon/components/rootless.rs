@@ -31,7 +31,7 @@ impl DaemonShared {
     /// Refuses `what` without root.
     pub(in crate::daemon) fn require_root(&self, what: &str, instead: &str) -> Result<(), Error> {
         match self.is_rootless() {
-            true => Err(Error::conflict(format!("{what} needs root, and this daemon runs without: {instead}"))),
+            true => Err(Error::conflict(format!("{what} needs root, but this daemon is running rootless: {instead}"))),
             false => Ok(()),
         }
     }
@@ -69,7 +69,7 @@ impl DaemonShared {
                 feature.reason = format!("needs root: {}", bpf.fallback());
             }
         }
-        let reason = "needs root: programs of this host reach containers by published ports only".to_owned();
+        let reason = "needs root: programs on this host can only reach containers through published ports".to_owned();
         features.push(api::OffloadState { name: HOST_TAP_NAME.to_owned(), active: false, reason });
         features
     }
@@ -84,8 +84,11 @@ fn is_engines_publisher(endpoint: &EndpointRecord) -> bool {
 pub(in crate::daemon) fn out_of_reach(request: &api::Attach, why: &str) -> Error {
     let remedy = match request.container {
         // `podman system migrate` ends Podman's user namespace, and the next command makes another.
-        Some(_) => "Podman has a new user namespace since the daemon's start, so restart the daemon",
-        None => "a daemon without root attaches only what runs in its user namespace, as under `podman unshare`",
+        Some(_) => "Podman created a new user namespace after the daemon started, so restart the daemon",
+        None => {
+            "a rootless daemon can only attach processes in its own user namespace, such as those run under `podman \
+             unshare`"
+        }
     };
     Error::conflict(format!("{why}: {remedy}"))
 }
@@ -105,7 +108,7 @@ fn bypass_by_port(state: &DaemonState, endpoint: &EndpointRecord) -> Option<Acti
 
     let policy = state.node.tables.endpoint_policy(&endpoint.id);
     if policy.is_some_and(|policy| policy.governs(Direction::Ingress)) {
-        return Some(codes::bypass_by_port(&endpoint.name, port, "past its ingress rules"));
+        return Some(codes::bypass_by_port(&endpoint.name, port, "without applying its ingress rules"));
     }
 
     let mut siblings = state.endpoints_here().filter(|other| other.container == endpoint.container);

@@ -76,7 +76,9 @@ impl DaemonShared {
             Ok(options) => self.options_in_force().changed_keys(&options),
             // A reload has made a problem of it.
             Err(_) if !self.lock().problems.of(ProblemSource::Config).is_empty() => return Vec::new(),
-            Err(why) => return vec![without_tokens(&format!("the daemon would neither reload nor restart: {why}"))],
+            Err(why) => {
+                return vec![without_tokens(&format!("the next reload or restart of the daemon would fail: {why}"))];
+            }
         };
 
         let mut notes = Vec::new();
@@ -102,7 +104,7 @@ impl DaemonShared {
 }
 
 fn note(file: &Path, keys: &[String], remedy: &str) -> String {
-    format!("the change of {} in {} is not in force: {remedy}", keys.join(", "), file.display())
+    format!("the change to {} in {} has not been applied: {remedy}", keys.join(", "), file.display())
 }
 
 /// No key takes a token, but `token-file` and `join` look as if they did.

@@ -21,7 +21,7 @@ impl DaemonShared {
         let mode = self.uplink_mode();
         let on_link = match mode {
             UplinkMode::Rate(_) => self.own.run(|| underlay::lan_subnets(&Netlink::open()?)).unwrap_or_else(|e| {
-                tracing::warn!("the rate of --uplink also limits the traffic to hosts in the LAN: {e}");
+                tracing::warn!("the --uplink rate will also limit traffic to hosts on the LAN: {e}");
                 Vec::new()
             }),
             UplinkMode::Off | UplinkMode::Auto => Vec::new(),
@@ -39,14 +39,14 @@ impl DaemonShared {
         let state = self.lock();
         let (node, rtt) = state.node.machine.most_raised_rtt()?;
         let remedy = match state.uplink {
-            UplinkMode::Rate(_) => "lower the key `uplink`, and reload the daemon",
+            UplinkMode::Rate(_) => "lower the `uplink` setting and reload the daemon",
             UplinkMode::Off | UplinkMode::Auto => {
-                "set the key `uplink` a little below the line's rate, and reload the \
-                 daemon"
+                "set `uplink` slightly below the link's bandwidth and reload the daemon"
             }
         };
         Some(format!(
-            "round trips to {} rise from {} to {} ms while this host sends, so a router's queue fills: {remedy}",
+            "round-trip time to {} rises from {} to {} ms while this host is sending, so a router's queue is filling \
+             up: {remedy}",
             state.node.machine.name_of(&node),
             rtt.base.as_millis(),
             rtt.loaded.as_millis()

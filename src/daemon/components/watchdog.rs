@@ -32,7 +32,7 @@ pub(in crate::daemon) fn start(shared: &Arc<DaemonShared>, cpu_shortage: Arc<Cpu
         stalled_checks = if dataplane.stalled_workers().is_empty() { 0 } else { stalled_checks.saturating_add(1) };
         if stalled_checks >= CHECKS_BEFORE_RESTART && timeout.is_some() {
             if stalled_checks == CHECKS_BEFORE_RESTART {
-                tracing::error!("a worker does not recover: asking systemd to restart the daemon");
+                tracing::error!("a worker is still stalled: asking systemd to restart the daemon");
             }
             systemd::try_notify("WATCHDOG=trigger");
         }

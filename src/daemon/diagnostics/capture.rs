@@ -79,7 +79,7 @@ impl Control {
         }
         let filter = options.parse().map_err(Error::invalid)?;
         let capture_id = captures.begin(self, id, owner, filter)?;
-        tracing::info!(endpoint = endpoint.name, by = peer_name.as_ref().unwrap_or(host), "capture begun");
+        tracing::info!(endpoint = endpoint.name, by = peer_name.as_ref().unwrap_or(host), "capture started");
         Ok(api::CaptureBatch { id: capture_id, interface, frames: Vec::new(), lost: 0 })
     }
 
@@ -87,14 +87,14 @@ impl Control {
     fn check_remote_capture(&self, is_encrypted: bool) -> Result<(), Error> {
         let (frames, value) = match self.options.remote_capture {
             RemoteCapture::Off => ("frames", "plain"),
-            RemoteCapture::Plain if is_encrypted => ("frames of encrypted networks", "all"),
+            RemoteCapture::Plain if is_encrypted => ("frames on encrypted networks", "all"),
             _ => return Ok(()),
         };
 
         let host = &self.options.name;
         Err(Error::conflict(format!(
-            "host {host} gives other hosts no {frames}: capture on {host}, or restart its daemon with \
-             --remote-capture {value}"
+            "host {host} does not allow other hosts to capture {frames}: run the capture on {host}, or restart its \
+             daemon with --remote-capture {value}"
         )))
     }
 }

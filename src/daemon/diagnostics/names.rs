@@ -75,8 +75,8 @@ fn backend_of<'a>(
     let name = &service.name;
     match in_reach.min_by_key(|backend| (backend.reason.is_some(), backend.node != control.options.name)) {
         Some(backend) => state.node.tables.endpoint(&backend.id),
-        None => Err(Refusal::Conflict(format!(
-            "service {name} has no container in reach that could stand for it: see `vxmesh service ps {name}`"
-        ))),
+        None => {
+            Err(Refusal::Conflict(format!("service {name} has no reachable container: see `vxmesh service ps {name}`")))
+        }
     }
 }

@@ -138,7 +138,7 @@ impl Control {
         let conditions = FlowConditions::new(&query).map_err(Error::invalid)?;
         if conditions.has_transport() {
             return Err(Error::invalid(
-                "DNS queries have no port or protocol to choose by: give names only".to_owned(),
+                "DNS queries cannot be filtered by port or protocol: specify names only".to_owned(),
             ));
         }
 
@@ -360,8 +360,9 @@ fn write_cursors(cursors: &BTreeMap<String, u64>) -> String {
 /// Parses a cursor into the number of the last connection seen from each node.
 fn read_cursors(text: &str) -> Result<BTreeMap<String, u64>, Error> {
     let cursors: Option<_> = text.split('.').map(read_cursor).collect();
-    cursors
-        .ok_or_else(|| Error::invalid(format!("there are no flows after {text:?}: give the field `next` of an answer")))
+    cursors.ok_or_else(|| {
+        Error::invalid(format!("{text:?} is not a valid cursor: use the `next` field of a previous response"))
+    })
 }
 
 fn read_cursor(part: &str) -> Option<(String, u64)> {

@@ -301,7 +301,7 @@ impl Control {
     fn network_and_service(&self, request: &api::Attach) -> Result<(Id, Option<Id>), Error> {
         if let (None, Some(weight)) = (&request.service, request.weight) {
             return Err(Error::invalid(format!(
-                "weight {weight} is a share of a service's flows: name the service with --service"
+                "weight {weight} only applies to service backends: specify a service with --service"
             )));
         }
 
@@ -464,7 +464,7 @@ impl Control {
         let mut attempt = 1;
         loop {
             if let Err(e) = self.reattacher.keep_policy(&endpoint.id) {
-                tracing::warn!(endpoint = endpoint.name, "cannot store the rules for the container's return: {e}");
+                tracing::warn!(endpoint = endpoint.name, "cannot save the rules for the container's next start: {e}");
             }
 
             let is_followed = self.reattacher.is_followed(&endpoint.id);
@@ -545,7 +545,7 @@ pub(super) fn check_not_busy(state: &DaemonState, id: &Id) -> Result<(), Error> 
     if tables.port(id).is_some() || state.unopened.contains_key(id) {
         return Ok(());
     }
-    Err(Error::conflict(format!("endpoint {} is being attached or detached just now: try again", endpoint.name)))
+    Err(Error::conflict(format!("endpoint {} is currently being attached or detached: try again", endpoint.name)))
 }
 
 /// Adds a default route for each address family in the endpoint's sandbox, unless that or the interface is gone.
@@ -592,7 +592,7 @@ fn check_request(whole: &api::AttachWithPolicy) -> Result<(), Error> {
     check_vm_options(request)?;
 
     if whole.resolvers.len() > MAX_STUB_SERVERS {
-        return Err(Error::invalid(format!("a container has {MAX_STUB_SERVERS} resolvers at most: give fewer")));
+        return Err(Error::invalid(format!("too many resolvers: a container can have at most {MAX_STUB_SERVERS}")));
     }
     Ok(())
 }
@@ -602,7 +602,7 @@ fn requested_ifname(request: &api::Attach) -> Result<Option<String>, Error> {
     let ifname = match (&request.sandbox, &request.ifname) {
         (Sandbox::Tap(name), None) => Some(name.clone()),
         (Sandbox::Tap(name), Some(ifname)) if name != ifname => {
-            return Err(Error::invalid(format!("the TAP is named twice, {name} and {ifname}: leave --ifname out")));
+            return Err(Error::invalid(format!("the TAP was given two names, {name} and {ifname}: omit --ifname")));
         }
         (_, ifname) => ifname.clone(),
     };
@@ -617,9 +617,9 @@ fn requested_ifname(request: &api::Attach) -> Result<Option<String>, Error> {
 fn check_vm_options(request: &api::Attach) -> Result<(), Error> {
     let what = match request {
         api::Attach { sandbox: Sandbox::Tap(_), .. } => return Ok(()),
-        api::Attach { guest: Some(_), .. } => "a virtual machine has addresses of its own",
-        api::Attach { owner: Some(_), .. } => "a virtual machine's TAP has an owner",
-        api::Attach { multi_queue: true, .. } => "a virtual machine's TAP has several queues",
+        api::Attach { guest: Some(_), .. } => "a virtual machine can manage its own addresses",
+        api::Attach { owner: Some(_), .. } => "a virtual machine's TAP can have an owner",
+        api::Attach { multi_queue: true, .. } => "a virtual machine's TAP can have multiple queues",
         _ => return Ok(()),
     };
     Err(Error::invalid(format!("only {what}: use --tap")))
@@ -629,7 +629,7 @@ fn check_container_id(id: Option<&str>) -> Result<(), Error> {
     match id.filter(|id| id.len() > MAX_CONTAINER_ID_LEN || id.chars().any(char::is_control)) {
         None => Ok(()),
         Some(id) => Err(Error::invalid(format!(
-            "{id:?} cannot be a container's id: give at most {MAX_CONTAINER_ID_LEN} printable bytes"
+            "{id:?} is not a valid container id: use at most {MAX_CONTAINER_ID_LEN} printable bytes"
         ))),
     }
 }
@@ -640,7 +640,7 @@ fn check_origin(origin: &Origin) -> Result<(), Error> {
     for (field, text, max) in [("engine", origin.engine.as_str(), 1024), ("domain", domain, 253)] {
         if text.len() > max {
             let len = text.len();
-            return Err(Error::invalid(format!("the origin's {field} has {len} bytes: give at most {max}")));
+            return Err(Error::invalid(format!("the origin's {field} is {len} bytes long: the maximum is {max}")));
         }
     }
     Ok(())

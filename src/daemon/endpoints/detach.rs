@@ -141,7 +141,7 @@ impl Control {
                 EndpointLocation::Here => DetachTarget::Local(endpoint.id),
                 EndpointLocation::Vtep(_) => match remote_detach(&state, endpoint, drain) {
                     Some(remote) => DetachTarget::Remote(remote),
-                    None => return Err(Error::Failed(format!("endpoint {reference} is on no host"))),
+                    None => return Err(Error::Failed(format!("endpoint {reference} is not on any host"))),
                 },
             };
             targets.push(target);
@@ -156,7 +156,7 @@ impl Control {
         match self.ask(&exchange, at, &request).await {
             Ok(RpcResponse::Done) => self.await_detached(remote).await,
             Ok(RpcResponse::Refused(why)) => {
-                Err(Error::conflict(format!("host {} does not detach endpoint {}: {why}", remote.host, remote.name)))
+                Err(Error::conflict(format!("host {} refused to detach endpoint {}: {why}", remote.host, remote.name)))
             }
             _ => Err(remote.is_away()),
         }
@@ -180,7 +180,7 @@ impl Control {
             sleep(DETACH_POLL_INTERVAL).await;
         }
         Err(Error::Failed(format!(
-            "host {} has not yet detached endpoint {}: look at the log of the daemon there",
+            "host {} has not yet detached endpoint {}: check the daemon's log on that host",
             remote.host, remote.name
         )))
     }

@@ -464,7 +464,7 @@ impl Control {
 
         self.change(|state| Ok(state.node.provide_service(self.now(), service, vips)?))?;
         self.edge.reconcile();
-        tracing::info!(service = service.name, "service taken over from the container engine");
+        tracing::info!(service = service.name, "service imported from the container engine");
         Ok(())
     }
 }

@@ -29,8 +29,8 @@ impl Control {
                 && endpoint.network == network.id
             {
                 refusal = Some(Error::conflict(format!(
-                    "the sandbox has an interface {} on network {} already (endpoint {}): name a second one with \
-                     --ifname",
+                    "the container already has an interface {} on network {} (endpoint {}): use --ifname to add a \
+                     second one",
                     attachment.ifname, network.name, endpoint.name
                 )));
             }

@@ -43,6 +43,6 @@ impl Control {
 
         self.serve_tap(&state, port, endpoint, opened.tap);
         let reason = opened.reason.unwrap_or_default();
-        tracing::info!(endpoint = endpoint.name, reason, "receives slowly: switched to threaded NAPI");
+        tracing::info!(endpoint = endpoint.name, reason, "slow receive path detected: switched to threaded NAPI");
     }
 }

@@ -31,7 +31,7 @@ impl Control {
             let attachments = &self.lock().node.attachments;
             attachments.values().map(|attachment| (attachment.sandbox.clone(), attachment.namespace)).collect()
         };
-        self.netns_paths.update(&sandboxes).map_err(failed("cannot save the paths of network namespaces"))
+        self.netns_paths.update(&sandboxes).map_err(failed("cannot save the network namespace paths"))
     }
 
     /// Stores the labels and rules with which followed containers will return.
@@ -65,7 +65,7 @@ impl Control {
             let released = self.release(&id, "its network was removed");
             result = result.and(released);
         }
-        for id in self.find_vanished().map_err(failed("cannot check for vanished sandboxes"))? {
+        for id in self.find_vanished().map_err(failed("cannot check for deleted sandboxes"))? {
             let released = self.release(&id, "its sandbox is gone");
             result = result.and(released);
         }

@@ -350,7 +350,7 @@ impl Control {
         })?;
         // A new address may mean that this VM was cloned from another's memory snapshot, with its keys.
         self.renew_keys()?;
-        tracing::info!(%vtep, "this host's address has changed: sockets are rebound");
+        tracing::info!(%vtep, "this host's address has changed: the sockets have been rebound");
         Ok(sockets)
     }
 }

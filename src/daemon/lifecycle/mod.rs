@@ -131,7 +131,7 @@ fn abort_on_panic() {
             return;
         }
         report(panic);
-        systemd::give_up(started, "a fault in vxmesh has ended it: see the log");
+        systemd::give_up(started, "the daemon exited because of a bug in vxmesh: see the log");
         std::process::abort();
     }));
 }
@@ -223,7 +223,7 @@ fn stop_accepting_requests(stop_server: oneshot::Sender<()>) {
     drop(stop_server);
     // This log line is also an event, so it answers the long polls. It must follow the stop of the server, or their
     // clients would send new ones.
-    tracing::info!("ending; endpoints stay for the next start");
+    tracing::info!("shutting down; endpoints are kept for the next start");
 }
 
 /// Binds the gossip port on the underlay address. A host behind NAT accepts nothing unasked, so it gets no sockets.
@@ -367,7 +367,7 @@ fn dataplane_config(
     cipher_ranking: &CipherRanking,
 ) -> Result<workers::DataplaneConfig, Error> {
     let mut secret = Zeroizing::new([0; 32]);
-    getrandom::fill(&mut *secret).map_err(failed("the system has no random bytes"))?;
+    getrandom::fill(&mut *secret).map_err(failed("cannot get random bytes from the system"))?;
 
     Ok(workers::DataplaneConfig {
         vtep: options.bound_address(vtep),
@@ -393,7 +393,7 @@ fn claim_previous_vxlan_sockets(fd_store: &FdStore, own: &Namespace) -> Vec<Sock
 fn why_no_udp_gso(options: &DaemonOptions) -> Option<String> {
     match options.udp_gso {
         OffloadMode::Auto => workers::gso_distrust(&uname().ok()?.release().to_string_lossy()),
-        OffloadMode::Off => Some("switched off by --udp-gso off".to_owned()),
+        OffloadMode::Off => Some("disabled by --udp-gso off".to_owned()),
     }
 }
 
@@ -428,10 +428,10 @@ fn restore_flows(shared: &DaemonShared) {
     let saved = flows::read(&shared.options.data_dir);
     match shared.dataplane.restore_flows(&saved, &|vni, ip| clients.shard_of(vni, ip)) {
         (flows, false) => {
-            tracing::warn!(flows, "cannot read all flows that the previous daemon saved: some connections are lost")
+            tracing::warn!(flows, "cannot read all flows that the previous daemon saved: some connections were lost")
         }
         (0, true) => {}
-        (flows, true) => tracing::info!(flows, "restored the flows of the previous daemon"),
+        (flows, true) => tracing::info!(flows, "restored the flows that the previous daemon saved"),
     }
 }
 

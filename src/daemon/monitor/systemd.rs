@@ -19,7 +19,7 @@ static CONNECTED_SOCKET: OnceLock<Socket> = OnceLock::new();
 /// Sends `state`, such as `READY=1`, to `$NOTIFY_SOCKET` if that is set.
 pub(in crate::daemon) fn notify(state: &str) {
     if let Err(e) = send(state, 0) {
-        tracing::warn!("cannot tell the service manager {state}: {e}");
+        tracing::warn!("cannot send {state} to the service manager: {e}");
     }
 }
 
@@ -27,7 +27,7 @@ pub(in crate::daemon) fn notify(state: &str) {
 /// own reload.
 pub(in crate::daemon) fn try_notify(state: &str) {
     if let Err(e) = send(state, libc::MSG_DONTWAIT) {
-        tracing::debug!("cannot tell the service manager {state}: {e}");
+        tracing::debug!("cannot send {state} to the service manager: {e}");
     }
 }
 

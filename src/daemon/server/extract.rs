@@ -63,8 +63,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
     async fn from_request(request: Request, state: &S) -> Result<Json<T>, ErrorResponse> {
         let body = Bytes::from_request(request, state).await.map_err(unread)?;
         serde_json::from_slice(&body).map(Json).map_err(|e| {
-            let what = if e.is_data() { "not what this path takes" } else { "no JSON" };
-            ErrorResponse::undecodable(format!("the request's body is {what}: {e}"))
+            let what = if e.is_data() { "not valid for this path" } else { "not valid JSON" };
+            ErrorResponse::undecodable(format!("the request body is {what}: {e}"))
         })
     }
 }
@@ -79,9 +79,9 @@ fn unread(rejection: BytesRejection) -> ErrorResponse {
     match rejection {
         BytesRejection::FailedToBufferBody(FailedToBufferBody::LengthLimitError(_)) => ErrorResponse::new(
             StatusCode::PAYLOAD_TOO_LARGE,
-            format!("the request's body is too large: at most {MAX_API_BODY} bytes are read"),
+            format!("the request body is too large: the maximum is {MAX_API_BODY} bytes"),
         ),
-        other => ErrorResponse::new(StatusCode::BAD_REQUEST, format!("the request's body broke off: {other}")),
+        other => ErrorResponse::new(StatusCode::BAD_REQUEST, format!("the request body was cut off: {other}")),
     }
 }
 
@@ -112,5 +112,5 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
 }
 
 fn unreadable(part: &str, why: String) -> ErrorResponse {
-    ErrorResponse::undecodable(format!("the request's {part} cannot be read: {why}"))
+    ErrorResponse::undecodable(format!("cannot parse the request {part}: {why}"))
 }

@@ -48,7 +48,7 @@ impl ApiSocket {
         } else {
             let dir = path.parent().unwrap_or(FsPath::new(""));
             socket_file::create_directories(path, group)
-                .map_err(failed(format!("cannot make the socket's directory {}", dir.display())))?;
+                .map_err(failed(format!("cannot create the socket directory {}", dir.display())))?;
             socket_file::listen_for_group(path, group)
         };
 
@@ -59,10 +59,10 @@ impl ApiSocket {
 
         let path = path.display();
         bound.map_err(|e| match e.kind() {
-            io::ErrorKind::AddrInUse => {
-                Error::conflict(format!("a daemon is listening at {path} already: stop it, or give another --socket"))
-            }
-            _ => failed(format!("cannot listen at {path}; give another --socket"))(e),
+            io::ErrorKind::AddrInUse => Error::conflict(format!(
+                "a daemon is already listening on {path}: stop it, or use a different --socket"
+            )),
+            _ => failed(format!("cannot listen on {path}; try a different --socket"))(e),
         })
     }
 
@@ -268,7 +268,7 @@ async fn capture(
     Json(request): Json<api::CapturePoll>,
 ) -> ApiResult {
     if !caller.is_root {
-        let message = "only root may capture packets, which show all that a container says: use sudo";
+        let message = "only root can capture packets, because a capture reveals all of a container's traffic: use sudo";
         return Err(ErrorResponse::new(StatusCode::FORBIDDEN, message.to_owned()));
     }
     Ok(Json(control.capture(&endpoint, request).await?).into_response())
@@ -395,12 +395,14 @@ async fn unknown_path(uri: Uri) -> ErrorResponse {
 }
 
 async fn unknown_method(method: Method, uri: Uri) -> ErrorResponse {
-    let message = format!("{} does not take {method}: try GET", uri.path());
+    let message = format!("{} does not support {method}: try GET", uri.path());
     ErrorResponse::new(StatusCode::METHOD_NOT_ALLOWED, message)
 }
 
 fn address(text: &str) -> Result<IpAddr, Error> {
-    text.parse().map_err(|_| Error::invalid(format!("{text:?} is no address: give a VTEP's, such as 192.0.2.7")))
+    text.parse().map_err(|_| {
+        Error::invalid(format!("{text:?} is not a valid address: specify a VTEP address, such as 192.0.2.7"))
+    })
 }
 
 async fn answer<T: Serialize + Send + 'static>(

@@ -228,7 +228,7 @@ impl DaemonShared {
 
         let machine = &mut state.node.machine;
         if !machine.store_failed() {
-            tracing::error!("cannot write the state, so this host announces no changes: {why}");
+            tracing::error!("cannot write the state, so this host has stopped announcing changes: {why}");
             machine.set_store_failed(true);
         }
 
@@ -263,7 +263,7 @@ impl DaemonShared {
             };
             match stored && !store_failed {
                 true => Ok(()),
-                false => Err(Error::Failed("this host cannot write its state at present".to_owned())),
+                false => Err(Error::Failed("this host currently cannot write its state".to_owned())),
             }
         }
     }

@@ -58,7 +58,7 @@ impl DaemonShared {
     ) -> Vec<Result<T, Error>> {
         let answers = fan_out(queries, CLUSTER_QUERY_TIMEOUT + self.max_request_slack()).await;
         let seconds = CLUSTER_QUERY_TIMEOUT.as_secs();
-        let too_late = || Err(Error::Failed(format!("the host has not answered within {seconds} s: try again")));
+        let too_late = || Err(Error::Failed(format!("the host did not answer within {seconds} s: try again")));
         answers.into_iter().map(|answer| answer.unwrap_or_else(too_late)).collect()
     }
 
@@ -71,7 +71,9 @@ impl DaemonShared {
         };
         let (exchange, at) = contact.ok_or_else(|| no_answer(&name, is_away))?;
         if release == Release::FIRST {
-            return Err(format!("host {name} runs vxmesh {release}, which does not watch traffic: upgrade it"));
+            return Err(format!(
+                "host {name} runs vxmesh {release}, which does not support traffic monitoring: upgrade it"
+            ));
         }
 
         let request = RpcRequest::Question(serde_json::to_string(query).map_err(|e| e.to_string())?);
@@ -85,7 +87,7 @@ impl DaemonShared {
 
 fn no_answer(name: &str, is_away: bool) -> String {
     if is_away {
-        format!("host {name} is away: try again when `vxmesh node ls` shows it as up")
+        format!("host {name} is offline: try again when `vxmesh node ls` shows it as up")
     } else {
         format!("host {name} does not answer: see `vxmesh status`")
     }

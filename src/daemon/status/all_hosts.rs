@@ -85,11 +85,11 @@ impl Control {
         }
 
         if !away.is_empty() {
-            status.notes.push(format!("not checked (intermittent and currently away): {}", listed(&away)));
+            status.notes.push(format!("intermittent hosts that are offline were not checked: {}", listed(&away)));
         }
         if !older.is_empty() {
             status.notes.push(format!(
-                "not checked (older than vxmesh {}): {}; run `vxmesh status` there",
+                "hosts older than vxmesh {} were not checked: {}; run `vxmesh status` on each of them",
                 Release::WITH_PROBLEM_QUERY,
                 listed(&older)
             ));

@@ -122,7 +122,7 @@ impl Control {
         };
         match serde_json::to_string(&events) {
             Ok(json) => RpcResponse::Events(json),
-            Err(e) => RpcResponse::Refused(format!("the events cannot be written as JSON: {e}")),
+            Err(e) => RpcResponse::Refused(format!("cannot encode the events as JSON: {e}")),
         }
     }
 
@@ -143,7 +143,7 @@ impl Control {
 
         // A semaphore limits the concurrent RPCs, since a client may ask for the events of all hosts at once.
         let permit = timeout(EVENT_TURN_TIMEOUT, EVENT_CALLS.acquire()).await;
-        let _permit = permit.map_err(|_| fetch_error("too many other hosts are being asked: try again"))?;
+        let _permit = permit.map_err(|_| fetch_error("too many requests to other hosts are in progress: try again"))?;
 
         // If this call has taken the last permit, its long poll ends early, so that a call to another host can run.
         let must_yield_permit = after.is_some() && EVENT_CALLS.available_permits() == 0;
@@ -156,19 +156,19 @@ impl Control {
         match answer.map_err(fetch_error)? {
             RpcResponse::Events(json) => read_answer(&json, &name),
             RpcResponse::Refused(why) => Err(fetch_error(why)),
-            _ => Err(fetch_error("it answers something else: run the same version on all hosts")),
+            _ => Err(fetch_error("it sent an unexpected response: run the same version on all hosts")),
         }
     }
 }
 
 fn fetch_error(why: impl fmt::Display) -> Error {
-    Error::Failed(format!("cannot fetch the node's events: {why}"))
+    Error::Failed(format!("cannot fetch the host's events: {why}"))
 }
 
 /// Parses the response of node `name`. Overwrites `node`, so that a peer cannot speak for another.
 fn read_answer(json: &str, name: &str) -> Result<Vec<api::Event>, Error> {
     if json.len() > MAX_EVENTS_JSON {
-        return Err(fetch_error(format!("the answer has more than {MAX_EVENTS_JSON} bytes")));
+        return Err(fetch_error(format!("the response is larger than {MAX_EVENTS_JSON} bytes")));
     }
     let mut events: Vec<api::Event> = serde_json::from_slice(json.as_bytes()).map_err(fetch_error)?;
     for event in &mut events {

@@ -132,7 +132,7 @@ fn tap_offload(control: &Control, state: &DaemonState) -> api::OffloadState {
     let plain = attachments.values().find(|attachment| attachment.kind == TapKind::Plain);
 
     let reason = if is_off {
-        "switched off by --offload off".to_owned()
+        "disabled by --offload off".to_owned()
     } else if let Some(plain) = plain {
         plain.reason.clone().unwrap_or_default()
     } else {

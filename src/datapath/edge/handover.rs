@@ -21,7 +21,7 @@ impl EdgeState {
             handover.wait_taken()
         });
         if let Err(e) = &given {
-            tracing::warn!("this edge process stays, since the new one does not take over: {e}");
+            tracing::warn!("the old edge process is still running, because the new one did not take over: {e}");
         }
         given.is_ok()
     }

@@ -53,7 +53,7 @@ impl HandoverSocket {
         let (heard, _) = recv(&self.socket, &mut self.buffer[..], RecvFlags::empty())?;
         match &self.buffer[..heard] == word {
             true => Ok(()),
-            false => Err(io::Error::other("the new edge process has ended")),
+            false => Err(io::Error::other("the new edge process has exited")),
         }
     }
 
@@ -68,7 +68,7 @@ impl HandoverSocket {
 }
 
 pub(super) fn invalid_handover() -> io::Error {
-    io::Error::other("cannot decode the handover of the old edge process")
+    io::Error::other("cannot decode the handover from the old edge process")
 }
 
 /// The time `age` ago.

@@ -78,7 +78,7 @@ impl DaemonLink {
         let Some(daemon) = waiting.last() else { return false };
         self.hang_up();
         if let Err(e) = greet(&daemon, &self.namespace) {
-            tracing::warn!("cannot greet the daemon: {e}");
+            tracing::warn!("cannot send the greeting to the daemon: {e}");
             return false;
         }
         self.daemon = Some(daemon);
@@ -140,7 +140,7 @@ impl DaemonLink {
                 Err(Errno::AGAIN) if self.unsent.len() <= MAX_QUEUED_REPORT_MESSAGES => return,
                 Err(Errno::PIPE | Errno::CONNRESET) => self.hang_up(),
                 Err(e) => {
-                    tracing::warn!("the daemon does not take reports: {e}");
+                    tracing::warn!("cannot send reports to the daemon: {e}");
                     self.hang_up();
                 }
             }

@@ -61,7 +61,7 @@ impl PublishedListeners {
         };
         let ready = rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK).and_then(|()| socket::prepare_tcp(&socket));
         if let Err(e) = ready {
-            return tracing::warn!("cannot accept connections at {at}: {e}");
+            return tracing::warn!("cannot accept connections on {at}: {e}");
         }
         shared.watch_published(&socket, EdgeEventSource::Listener(number));
         self.ready.insert(number);

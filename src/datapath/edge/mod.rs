@@ -203,7 +203,7 @@ pub fn run(settings: EdgeSettings<'_>) -> io::Result<()> {
         edge.take_over(handover)?;
         // The inherited published ports take descriptors away from connections.
         edge.fit_connection_quota();
-        tracing::info!("this edge process has taken over from the old one");
+        tracing::info!("the new edge process took over from the old one");
     }
     edge.run()
 }

@@ -125,7 +125,7 @@ fn open_by(
 /// the client often waits for a second.
 fn disable_timestamp_offsets() {
     if let Err(e) = fs::write("/proc/sys/net/ipv4/tcp_timestamps", "2") {
-        tracing::info!("cannot set net.ipv4.tcp_timestamps, so clients that reuse a port may wait: {e}");
+        tracing::info!("cannot set net.ipv4.tcp_timestamps, so clients that reuse a port may be delayed: {e}");
     }
 }
 

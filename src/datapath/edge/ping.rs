@@ -48,7 +48,7 @@ pub(super) fn open() -> Vec<IcmpSocket> {
         match IcmpSocket::open(v6) {
             Ok(socket) => sockets.push(socket),
             Err(e) => {
-                tracing::warn!("no ICMP socket, so no ping: {e}");
+                tracing::warn!("cannot open an ICMP socket, so ping will not work: {e}");
                 break;
             }
         }

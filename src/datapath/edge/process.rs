@@ -51,7 +51,9 @@ impl EdgeUser {
         let uid = free(&read_ids("/proc/self/uid_map"), &users);
         let gid = free(&read_ids("/proc/self/gid_map"), &groups);
         if uid.is_none() {
-            tracing::warn!("the edge process has no user of its own: other processes of this user can end it");
+            tracing::warn!(
+                "the edge process has no dedicated user: other processes that run as the same user can kill it"
+            );
         }
         EdgeUser::new(uid.unwrap_or_else(|| getuid().as_raw()), gid.unwrap_or_else(|| getgid().as_raw()))
     }
@@ -64,7 +66,7 @@ fn read_ids(path: &str) -> String {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(e) if e.kind() == ErrorKind::NotFound => String::new(),
         Err(e) => {
-            tracing::warn!("cannot read {path}, so the edge process may get the id of another user: {e}");
+            tracing::warn!("cannot read {path}, so the edge process's user id may already be in use: {e}");
             String::new()
         }
     }
@@ -106,7 +108,7 @@ pub(super) fn raise_descriptors() -> usize {
     // Raising the hard limit needs CAP_SYS_RESOURCE.
     if setrlimit(Resource::Nofile, Rlimit { current: wanted, maximum: wanted }).is_err() {
         let raised = Rlimit { current: limit.maximum, ..limit };
-        report("raise the limit of open files", setrlimit(Resource::Nofile, raised));
+        report("raise the open file limit", setrlimit(Resource::Nofile, raised));
     }
     getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize)
 }
@@ -115,14 +117,14 @@ pub(super) fn raise_descriptors() -> usize {
 /// it: the kernel keeps all of this for each thread.
 pub(super) fn drop_privileges(user: EdgeUser) {
     let EdgeUser { uid, gid } = user;
-    report("leave its groups", thread::set_thread_groups(&[]));
+    report("drop its supplementary groups", thread::set_thread_groups(&[]));
     report("change its group", thread::set_thread_res_gid(gid, gid, gid));
     report("change its user", thread::set_thread_res_uid(uid, uid, uid));
     // Other processes of the same user could otherwise ptrace this one.
     report("clear its dumpable flag", set_dumpable(false));
     let none = CapabilitySet::empty();
     let none = CapabilitySets { effective: none, permitted: none, inheritable: none };
-    report("give up its capabilities", thread::set_capabilities(None, none));
+    report("drop its capabilities", thread::set_capabilities(None, none));
     report("set no_new_privs", thread::set_no_new_privs(true));
     report("install its seccomp filter", seccomp::apply());
     let left = thread::capabilities(None).map(|sets| sets.permitted);

@@ -71,8 +71,8 @@ impl EdgeState {
             self.shared.link.flush(is_sweep_due);
         }
 
-        let why = if self.stopped { "the daemon says so" } else { "nobody needs it" };
-        tracing::info!("the edge process ends: {why}");
+        let why = if self.stopped { "the daemon told it to stop" } else { "it is no longer needed" };
+        tracing::info!("the edge process is exiting: {why}");
         Ok(())
     }
 

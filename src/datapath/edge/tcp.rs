@@ -402,7 +402,7 @@ impl TcpProxy {
             socket::address(&connection.outer.socket).is_some_and(|at| gone.contains(&at.ip().to_canonical()))
         });
         if !flows.is_empty() {
-            tracing::info!("{} connections are reset, because the host has lost their address", flows.len());
+            tracing::info!("{} connections were reset, because the host no longer has their address", flows.len());
         }
         for flow in flows {
             self.end(flow, shared);

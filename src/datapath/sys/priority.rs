@@ -16,7 +16,7 @@ const FORWARDING_NICE: i32 = -5;
 /// and processes that it starts inherit neither. A refusal only costs latency on a busy host, which `status` notes.
 pub(crate) fn raise_for_forwarding() {
     if let Err(e) = try_raise() {
-        tracing::debug!("cannot ask the scheduler for a short slice: {e}");
+        tracing::debug!("cannot request a short time slice from the scheduler: {e}");
     }
 }
 

@@ -76,7 +76,7 @@ impl fmt::Debug for Mac {
 
 /// The text was not six two-digit hexadecimal numbers joined by colons.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a MAC address: write it as six pairs of hexadecimal digits, 02:42:0a:00:00:02")]
+#[error("{0:?} is not a MAC address: write six pairs of hexadecimal digits, such as 02:42:0a:00:00:02")]
 pub struct BadMac(String);
 
 impl FromStr for Mac {

@@ -22,7 +22,7 @@ pub const OVERHEAD_V6: u16 = OVERHEAD_V4 + 20;
 
 const VXLAN_FLAG_I: u8 = 0x08;
 
-/// A VXLAN Network Identifier: 24 bits that name one network on the wire.
+/// A VXLAN Network Identifier: 24 bits that identify a network on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(try_from = "u32", into = "u32")]
@@ -52,7 +52,7 @@ impl TryFrom<u32> for Vni {
     type Error = String;
 
     fn try_from(vni: u32) -> Result<Vni, String> {
-        Vni::new(vni).ok_or_else(|| format!("VNI {vni} does not fit 24 bits: choose one from 1 to {}", Vni::MAX))
+        Vni::new(vni).ok_or_else(|| format!("VNI {vni} does not fit in 24 bits: choose one from 1 to {}", Vni::MAX))
     }
 }
 

@@ -42,12 +42,12 @@ pub fn probe(tap: &Tap, envelope: &FrameEnvelope) -> io::Result<()> {
     send(tap, envelope, 2 * usize::from(BIG_TCP_PROBE_MSS))?;
     match next_reset(tap, envelope)? {
         acknowledged if acknowledged == big => Ok(()),
-        _ => Err(refusal(&"TCP does not get it")),
+        _ => Err(refusal(&"it did not reach the TCP stack")),
     }
 }
 
 fn refusal(why: &dyn std::fmt::Display) -> io::Error {
-    io::Error::other(format!("a packet of {MAX_BIG_TCP_PACKET} bytes is refused: {why}"))
+    io::Error::other(format!("a packet of {MAX_BIG_TCP_PACKET} bytes was refused: {why}"))
 }
 
 /// Writes a super-frame with an IP packet of `len` bytes, and with sequence number 0. Returns the bytes of its payload.

@@ -148,9 +148,9 @@ fn explain(error: io::Error) -> io::Error {
     let is_nested = rustix::fs::stat("/proc/self/ns/user").is_ok_and(|it| it.st_ino != INITIAL_USER_NAMESPACE);
     let cause = match getrlimit(Resource::Memlock).current {
         _ if error.raw_os_error() != Some(libc::EPERM) => return error,
-        _ if is_nested => "a process in a user namespace may not load BPF programs".to_owned(),
+        _ if is_nested => "a process in a user namespace is not allowed to load BPF programs".to_owned(),
         Some(bytes) if is_kernel_before("5.11") => {
-            format!("raise LimitMEMLOCK of the daemon's unit, or its `ulimit -l`, from {} KiB", bytes >> 10)
+            format!("raise `ulimit -l`, or LimitMEMLOCK in the daemon's systemd unit, above {} KiB", bytes >> 10)
         }
         _ => return error,
     };

@@ -99,7 +99,7 @@ macro_rules! counters {
 counters! {
     /// Frames read from TAPs.
     tap_reads,
-    /// Frames that were read from TAPs together with others, by io_uring.
+    /// Frames read from TAPs in io_uring batches.
     tap_reads_ahead,
     /// Bytes of frames read from TAPs.
     tap_read_bytes,
@@ -115,7 +115,7 @@ counters! {
     tap_super_writes,
     /// Bytes of super-frames written to TAPs.
     tap_super_write_bytes,
-    /// Super-frames that the kernel would not take through a TAP.
+    /// Super-frames that the kernel refused on a TAP.
     tap_gso_refused,
     /// Super-frames of more than 64 KiB written to TAPs (BIG TCP).
     tap_big_writes,
@@ -123,21 +123,21 @@ counters! {
     tap_big_write_bytes,
     /// Super-frames of more than 64 KiB that were segmented, because the kernel had no contiguous memory for them.
     tap_big_refused,
-    /// Frames that went from one TAP of this host to another.
+    /// Frames forwarded between two local TAPs.
     local_frames,
-    /// Bytes of frames that went from one TAP of this host to another.
+    /// Bytes of frames forwarded between two local TAPs.
     local_bytes,
-    /// Datagrams that this host has relayed between hosts behind NAT.
+    /// Datagrams that this host relayed between hosts behind NAT.
     relayed_datagrams,
     /// Bytes of relayed datagrams.
     relayed_bytes,
-    /// Frames that one shard has handed to another, on a host with several workers.
+    /// Frames passed between shards, on a host with several workers.
     handed_frames,
-    /// Bytes of frames that one shard has handed to another.
+    /// Bytes of frames passed between shards.
     handed_bytes,
-    /// Addresses that DNS answers had opened for a container, and that were forgotten early for lack of room.
+    /// Addresses that a DNS answer had allowed for a container, evicted early because the table was full.
     policy_addresses_evicted,
-    /// Moves of a shard to another worker.
+    /// Number of times a shard was moved to another worker.
     groups_moved,
     /// Messages sent to the underlay, segmented or not.
     udp_sends,
@@ -163,57 +163,57 @@ counters! {
     udp_gro_receive_bytes,
     /// Open flows through virtual IPs.
     flows_active,
-    /// Flows through virtual IPs that began.
+    /// Flows opened through virtual IPs.
     flows_made,
     /// Flows through virtual IPs that timed out.
     flows_expired,
-    /// Flows through virtual IPs that were evicted for new ones before their timeout.
+    /// Flows through virtual IPs that were evicted early to make room for new ones.
     flows_evicted,
     /// Flows through virtual IPs that were reset because their backend is gone.
     flows_reset,
-    /// Flows through virtual IPs that have got another backend, because the first one has refused them.
+    /// Flows through virtual IPs that were moved to another backend, because the first one refused them.
     flows_moved,
-    /// Attempts to note the return path of a connection, from another host or a program of this one, in a full table.
+    /// Connections from other hosts or local programs whose return path was not recorded because the table was full.
     flows_without_return_path,
     /// MACs and addresses behind foreign VTEPs that were not learned, because the VTEP has too many FDB entries.
     fdb_refused,
-    /// DNS queries to a gateway that were dropped, because too many waited for the daemon.
+    /// DNS queries to a gateway that were dropped, because too many were waiting for the daemon.
     names_queue_overflow,
-    /// TCP connections to the outside that containers began.
+    /// Egress TCP connections that containers opened.
     outside_out_tcp,
-    /// UDP flows to the outside that containers began.
+    /// Egress UDP flows that containers opened.
     outside_out_udp,
-    /// New connections to the outside that were refused: forbidden, or over the container's share.
+    /// New egress connections that were refused because they were forbidden or over the container's quota.
     outside_out_refused,
-    /// TCP connections from outside to published ports.
+    /// TCP connections from external clients to published ports.
     outside_in_tcp,
-    /// UDP flows from outside to published ports.
+    /// UDP flows from external clients to published ports.
     outside_in_udp,
-    /// New connections from outside that were refused, since they look like others.
+    /// New ingress connections that were refused because they could not be told apart from existing ones.
     outside_in_refused,
-    /// Open connections between containers and the outside.
+    /// Open connections between containers and external hosts.
     outside_open,
-    /// Messages to the edge process that were dropped, because too many waited.
+    /// Messages to the edge process that were dropped, because too many were queued.
     outside_orders_lost,
-    /// Seconds in which the edge process lacked file descriptors.
+    /// Seconds in which the edge process ran out of file descriptors.
     outside_short_of_files,
-    /// Seconds in which the edge process lacked a source port or address.
+    /// Seconds in which the edge process had no free source port or address.
     outside_short_of_ports,
-    /// The same for a source port below 1024, with `--allow-privileged-ports`.
+    /// Seconds in which the edge process had no free source port below 1024 for `--allow-privileged-ports`.
     outside_short_of_privileged_ports,
-    /// Seconds in which the edge process lacked the kernel's memory.
+    /// Seconds in which the edge process ran out of kernel memory.
     outside_short_of_memory,
-    /// Seconds in which the edge process lacked a raw socket for pings.
+    /// Seconds in which the edge process had no raw socket for pings.
     outside_short_of_raw_socket,
     /// Seconds in which a receive buffer of the edge process lost many datagrams.
     outside_short_of_buffer,
     /// Seconds in which the edge process lost many datagrams to a full send buffer or qdisc.
     outside_short_of_send_buffer,
-    /// Seconds in which the host's firewall dropped datagrams of the edge process.
+    /// Seconds in which the host's firewall dropped datagrams from the edge process.
     outside_firewalled,
-    /// Datagrams that a full receive buffer of the edge process has dropped. A UDP_GRO batch may count as one.
+    /// Datagrams dropped because a receive buffer of the edge process was full. A UDP_GRO batch may count as one.
     outside_udp_receive_drops,
-    /// Datagrams that the edge process has dropped at a full send buffer or qdisc.
+    /// Datagrams that the edge process dropped because a send buffer or qdisc was full.
     outside_udp_send_drops,
 }
 

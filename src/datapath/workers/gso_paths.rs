@@ -50,8 +50,7 @@ impl GsoPaths {
             self.refused.insert(to, now + OFFLOAD_RETRY_BACKOFF);
         }
         self.publish(Some(format!(
-            "the kernel does not segment datagrams to {to} ({error}); they are sent one by one, \
-             the next attempt is in {} s",
+            "the kernel cannot segment datagrams to {to} ({error}); sending them one by one, and retrying in {} s",
             OFFLOAD_RETRY_BACKOFF.as_secs()
         )));
     }

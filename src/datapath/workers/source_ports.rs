@@ -168,8 +168,8 @@ impl SourcePorts {
         let all = self.slots.len();
         let first = SOURCE_PORT_RANGES[1].start();
         Some(format!(
-            "{missing} of {all} source ports are missing, since UDP ports from {first} on are published, reserved \
-             or taken: their flows leave from the VXLAN port"
+            "{missing} of {all} source ports are unavailable, because UDP ports starting at {first} are published, \
+             reserved or in use: the affected flows are sent from the VXLAN port instead"
         ))
     }
 }
@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(pool.shortage(), None);
 
         pool.vacate(&|_| true);
-        assert!(pool.shortage().unwrap().starts_with("64 of 64 source ports are missing"));
+        assert!(pool.shortage().unwrap().starts_with("64 of 64 source ports are unavailable"));
         let vxlan_port = Socket::from(UdpSocket::bind("127.0.0.1:0").unwrap());
         assert!(pool.with(3, &vxlan_port, |socket| std::ptr::eq(socket, &vxlan_port)));
 

@@ -73,7 +73,7 @@ impl Tap {
         if name.is_empty() || name.len() > MAX_TAP_NAME_LEN || name.contains('\0') {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("'{name}' cannot name a TAP: use 1 to {MAX_TAP_NAME_LEN} bytes"),
+                format!("'{name}' is not a valid TAP name: use 1 to {MAX_TAP_NAME_LEN} bytes"),
             ));
         }
 
@@ -412,11 +412,11 @@ fn enable_offloads(file: &File) -> io::Result<Option<String>> {
     let Err(error) = set_offload(file, libc::TUN_F_CSUM | TSO_FLAGS | USO_FLAGS) else { return Ok(None) };
     KernelFeature::TapUso.record_missing(&error);
     if set_offload(file, libc::TUN_F_CSUM | TSO_FLAGS).is_ok() {
-        let lack = "the kernel's TAPs do not segment UDP (USO came with Linux 6.2)";
+        let lack = "the kernel's TAP driver does not support UDP segmentation (USO needs Linux 6.2)";
         return Ok(Some(lack.into()));
     }
     set_offload(file, libc::TUN_F_CSUM)?;
-    Ok(Some("the kernel's TAPs refuse segmentation offload, only checksums are offloaded".into()))
+    Ok(Some("the kernel's TAP driver does not support segmentation offload, so only checksums are offloaded".into()))
 }
 
 fn set_offload(file: &File, flags: libc::c_uint) -> io::Result<()> {
@@ -432,8 +432,10 @@ fn explain(name: &str, kind: TapKind, error: &io::Error) -> io::Error {
     let advice = match error.raw_os_error() {
         Some(libc::ENOENT | libc::ENODEV | libc::ENXIO) => "; load the tun module or give the sandbox /dev/net/tun",
         Some(libc::EPERM | libc::EACCES) => "; CAP_NET_ADMIN and access to /dev/net/tun are needed",
-        Some(libc::EINVAL) if kind == TapKind::Machine => "; the interface may be no TAP, or made with --multi-queue",
-        Some(libc::EINVAL) => "; an interface of this name and another kind may exist",
+        Some(libc::EINVAL) if kind == TapKind::Machine => {
+            "; the interface may not be a TAP, or may have been created with --multi-queue"
+        }
+        Some(libc::EINVAL) => "; a different type of interface with this name may exist",
         Some(libc::EBUSY) => "; another program has it open",
         _ => "",
     };

@@ -74,7 +74,7 @@ impl UnderlaySockets {
         let vtep = at.ip();
         // One BPF program for the whole group delivers each datagram to the socket of its shard.
         if grouped && let Err(e) = steering::attach(&receivers[0], vtep) {
-            tracing::info!("the kernel does not steer datagrams, so workers hand them on: {e}");
+            tracing::info!("the kernel cannot steer datagrams, so workers pass them to each other: {e}");
             KernelFeature::ReuseportSteering.record_missing(&e);
         }
         for receiver in &receivers {
@@ -111,7 +111,7 @@ fn enable_gro(receivers: &[Socket]) -> Result<(), String> {
     for receiver in receivers {
         if let Err(e) = set(receiver, libc::SOL_UDP, libc::UDP_GRO, 1) {
             KernelFeature::UdpGro.record_missing(&e);
-            return Err(format!("the kernel does not join received datagrams (UDP_GRO): {e}"));
+            return Err(format!("the kernel does not coalesce received datagrams (UDP_GRO): {e}"));
         }
     }
     Ok(())
@@ -205,7 +205,7 @@ pub fn gso_distrust(release: &str) -> Option<String> {
     if !([7, 0, 0]..=[7, 1, 4]).contains(&version) {
         return None;
     }
-    Some(format!("Linux {release} corrupts datagrams that it segments; 7.1.5 has the correction"))
+    Some(format!("Linux {release} corrupts datagrams when it segments them; Linux 7.1.5 fixes this"))
 }
 
 /// The queueing delay of the last datagram read.
@@ -316,11 +316,11 @@ pub(super) fn set(socket: &Socket, level: libc::c_int, option: libc::c_int, valu
 fn explain(at: SocketAddr, error: &io::Error) -> io::Error {
     let advice = match error.kind() {
         io::ErrorKind::AddrInUse => {
-            ": the port is taken; end the other daemon, remove the kernel's vxlan device, or choose another data port"
+            ": the port is in use; stop the other daemon, remove the kernel's vxlan device, or choose another data port"
         }
         _ => "",
     };
-    io::Error::new(error.kind(), format!("cannot carry VXLAN at {at}: {error}{advice}"))
+    io::Error::new(error.kind(), format!("cannot listen for VXLAN on {at}: {error}{advice}"))
 }
 
 #[cfg(test)]
@@ -362,7 +362,7 @@ mod tests {
             let port = first.receivers[0].local_addr().unwrap().as_socket().unwrap().port();
             let error = UnderlaySockets::bind(HERE, port, 3, theirs).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
-            assert!(error.to_string().contains("the port is taken"), "{error}");
+            assert!(error.to_string().contains("the port is in use"), "{error}");
         }
     }
 

@@ -68,7 +68,7 @@ fn connect(tap: &File, machine: &UnixStream) {
 fn end(machine: &UnixStream, result: io::Result<()>) {
     let _ = machine.shutdown(Shutdown::Both);
     match result {
-        Err(e) if !is_over(&e) => tracing::warn!("the virtual machine's connection has ended: {e}"),
+        Err(e) if !is_over(&e) => tracing::warn!("the virtual machine's connection has closed: {e}"),
         _ => {}
     }
 }
@@ -87,7 +87,7 @@ fn from_vm(machine: &UnixStream, mut tap: &File) -> io::Result<()> {
         stream.read_exact(&mut length)?;
         let length = u32::from_be_bytes(length) as usize;
         let Some(frame) = frame.get_mut(..length) else {
-            let what = format!("it has announced a frame of {length} bytes");
+            let what = format!("it announced a frame of {length} bytes");
             return Err(io::Error::other(what));
         };
         stream.read_exact(frame)?;
@@ -143,7 +143,7 @@ mod tests {
         let (machine, end) = UnixStream::pair().unwrap();
         let tap = File::from(std::os::fd::OwnedFd::from(tap));
         (&end).write_all(&[0, 0, 0, 3, 7, 8, 9, 0, 2, 0, 0]).unwrap();
-        assert_eq!(from_vm(&machine, &tap).unwrap_err().to_string(), "it has announced a frame of 131072 bytes");
+        assert_eq!(from_vm(&machine, &tap).unwrap_err().to_string(), "it announced a frame of 131072 bytes");
         let mut frame = [1; vnet::LEN + 3];
         (&far).read_exact(&mut frame).unwrap();
         assert_eq!(frame, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 7, 8, 9]);

@@ -93,8 +93,8 @@ fn first_before(directory: &Path, own: &str) -> Option<String> {
     let list: Value = serde_json::from_str(&text).unwrap_or_default();
     let name = list["name"].as_str().unwrap_or("another network");
     Some(format!(
-        "pods get {name}, not this network: containerd and cri-o take the first file, {}; \
-         remove it, or rename it so that it comes after {own}",
+        "pods will use {name} instead of this network, because containerd and CRI-O use only the first file ({}): \
+         remove that file, or rename it to sort after {own}",
         first.display()
     ))
 }
@@ -161,7 +161,7 @@ fn check_edited(text: &str) -> Result<(), String> {
     let mut outer = list.as_object().into_iter().flatten();
     if let Some((key, _)) = outer.find(|(key, value)| keys::is_list_of_networks(key, value)) {
         return Err(format!(
-            "engines do not pass {key:?} on from there: write {:?} beside \"type\": \"{CNI_PLUGIN_NAME}\"",
+            "container engines ignore {key:?} where it is now: put {:?} next to \"type\": \"{CNI_PLUGIN_NAME}\"",
             keys::ALLOWED_NETWORKS
         ));
     }
@@ -234,11 +234,11 @@ mod tests {
         assert_eq!(before(), None);
         write("10-flannel.conflist", r#"{"name": "cbr0"}"#);
         let said = before().unwrap();
-        assert!(said.starts_with("pods get cbr0, not this network"), "{said}");
+        assert!(said.starts_with("pods will use cbr0 instead of this network"), "{said}");
         assert!(said.contains("/10-flannel.conflist; remove it"), "{said}");
         fs::remove_file(directory.path().join("10-flannel.conflist")).unwrap();
         write(&file_of("blue"), r#"{"name": "blue"}"#);
-        assert!(before().unwrap().starts_with("pods get blue"));
+        assert!(before().unwrap().starts_with("pods will use blue"));
     }
 
     #[test]
@@ -246,9 +246,9 @@ mod tests {
         let text = conflist("web", Some(json!(["web"])), Path::new("/run/v.sock"));
         assert_eq!(check_edited(&text), Ok(()));
         let why = check_edited(&text.replace("allowedNetworks", "allowed_networks")).unwrap_err();
-        assert!(why.contains("\"allowed_networks\": write \"allowedNetworks\""), "{why}");
+        assert!(why.contains("\"allowed_networks\": use \"allowedNetworks\""), "{why}");
         let outside = json!({ "allowedNetworks": ["web"], "plugins": [{ "type": CNI_PLUGIN_NAME }] });
-        assert!(check_edited(&outside.to_string()).unwrap_err().contains("beside \"type\""));
+        assert!(check_edited(&outside.to_string()).unwrap_err().contains("next to \"type\""));
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub fn main(program: &Path) -> ExitCode {
             loopback::run(&env_variable, &version)
         }
         Ok(_) => run(&env_variable, &text),
-        Err(e) => Err(CniError::new(error::CNI_ERR_IO, format!("the configuration cannot be read: {e}"))),
+        Err(e) => Err(CniError::new(error::CNI_ERR_IO, format!("cannot read the configuration: {e}"))),
     };
 
     let (page, status) = match done {
@@ -121,7 +121,7 @@ impl CniPlugin {
         let Some(endpoint) = all.iter().find(|e| call.is_of(e)) else {
             return Err(CniError::new(
                 error::CNI_ERR_UNKNOWN_CONTAINER,
-                format!("container {} has no interface {} here", call.container, call.ifname),
+                format!("container {} has no interface {} on this host", call.container, call.ifname),
             ));
         };
         let mut missing = self.config.previous_addresses();
@@ -129,7 +129,7 @@ impl CniPlugin {
         if missing.is_empty() {
             return Ok(());
         }
-        let why = format!("endpoint {} has lost {}", endpoint.name, missing.join(", "));
+        let why = format!("endpoint {} no longer has the address {}", endpoint.name, missing.join(", "));
         Err(CniError::new(error::CNI_ERR_OTHER, why))
     }
 

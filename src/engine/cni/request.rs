@@ -46,7 +46,8 @@ impl CniCommand {
             other => Err(CniError::new(
                 error::CNI_ERR_INVALID_ENV,
                 format!(
-                    "CNI_COMMAND is {:?}: container engines run this program, see `vxmesh install cni --help`",
+                    "CNI_COMMAND is {:?}: this program is meant to be run by a container engine; see `vxmesh install \
+                     cni --help`",
                     other.unwrap_or_default()
                 ),
             )),
@@ -192,12 +193,12 @@ pub(super) fn version(text: &str) -> String {
 impl CniConfig {
     pub(super) fn parse(text: &str) -> Result<CniConfig, CniError> {
         let config: CniConfig = serde_json::from_str(text)
-            .map_err(|e| CniError::new(error::CNI_ERR_DECODE, format!("the configuration cannot be read: {e}")))?;
+            .map_err(|e| CniError::new(error::CNI_ERR_DECODE, format!("cannot parse the configuration: {e}")))?;
         if !CNI_VERSIONS.contains(&config.version.as_str()) {
             return Err(CniError::new(
                 error::CNI_ERR_INCOMPATIBLE_VERSION,
                 format!(
-                    "vxmesh does not know version {:?} of CNI: write one of {}",
+                    "vxmesh does not support CNI version {:?}: use one of {}",
                     config.version,
                     CNI_VERSIONS.join(", ")
                 ),
@@ -207,7 +208,7 @@ impl CniConfig {
         let Some(network) = annotated.or_else(|| config.own_network.clone()) else {
             return Err(CniError::new(
                 error::CNI_ERR_INVALID_CONFIG,
-                "the configuration names no network: add \"network\": \"NAME\"",
+                "the configuration does not specify a network: add \"network\": \"NAME\"",
             ));
         };
         Ok(CniConfig { network, ..config })
@@ -308,7 +309,7 @@ impl CniConfig {
         let mut labels = Labels::new();
         for pair in text.split([',', '\n']).filter(|pair| !pair.trim().is_empty()) {
             let Some((key, value)) = pair.split_once('=') else {
-                let why = format!("annotation vxmesh/labels: {pair:?} is no label: write KEY=VALUE");
+                let why = format!("annotation vxmesh/labels: {pair:?} is not a valid label: use KEY=VALUE");
                 return Err(CniError::new(error::CNI_ERR_INVALID_CONFIG, why));
             };
             labels.insert(key.trim().to_owned(), value.trim().to_owned());
@@ -334,8 +335,8 @@ impl CniConfig {
         Err(CniError::new(
             error::CNI_ERR_INVALID_CONFIG,
             format!(
-                "pods of this host may not choose network {network}: \
-                 an administrator can allow it with `vxmesh install cni {own} --allow {network}`"
+                "pods on this host are not allowed to use network {network}: an administrator can allow it with \
+                 `vxmesh install cni {own} --allow {network}`"
             ),
         ))
     }

@@ -125,7 +125,7 @@ fn rules_come_from_annotations_and_arguments() {
     assert_eq!(Vec::from_iter(rules.iter().map(|rule| &rule.target)), ["pypi.org", "team=video"]);
     for key in ["vxmesh/alow", "vxmesh.allow", "vxmesh.io/allow"] {
         let page = settings("", annotated(key)).unwrap_err().to_json("1.0.0");
-        assert!(page["msg"].as_str().unwrap().contains("write \"vxmesh/allow\""), "{page}");
+        assert!(page["msg"].as_str().unwrap().contains("use \"vxmesh/allow\""), "{page}");
     }
 }
 
@@ -174,7 +174,7 @@ fn a_misspelt_key_is_refused_by_name() {
     for (key, value, meant) in lists.chain(others) {
         let page = with_key(key, value).unwrap_err().to_json("1.0.0");
         let why = page["msg"].as_str().unwrap();
-        assert!(why.contains(&format!("{key:?}: write {meant:?}")), "{why}");
+        assert!(why.contains(&format!("{key:?}: use {meant:?}")), "{why}");
         assert_eq!(page["code"], CNI_ERR_INVALID_CONFIG);
     }
 }
@@ -201,7 +201,7 @@ fn a_misspelt_annotation_is_refused_by_name() {
         ("vxmesh/allow_address", "vxmesh/allow-address"),
     ] {
         let page = annotated(key).unwrap_err().to_json("1.0.0");
-        assert!(page["msg"].as_str().unwrap().contains(&format!("{key:?}: write {meant:?}")));
+        assert!(page["msg"].as_str().unwrap().contains(&format!("{key:?}: use {meant:?}")));
     }
     for key in ["appmesh/service", "k8s.v1.cni.cncf.io/networks", "vxmesh/team", "network"] {
         assert!(annotated(key).is_ok(), "{key}");

@@ -139,7 +139,7 @@ fn read_setting<'a>(source: SettingSource, key: &str, value: &'a str) -> Option<
         return Some(DeclaredSetting::Service(value));
     }
     if settings::is_balancing_label(key) {
-        let why = "only a service of Swarm takes it, so remove it, and use `vxmesh service update SERVICE`";
+        let why = "it only applies to Swarm services, so remove it and use `vxmesh service update SERVICE`";
         return Some(DeclaredSetting::Unusable(why.to_owned()));
     }
 
@@ -236,14 +236,14 @@ impl Declaration<'_> {
     fn why_missed(&self, endpoints: &[LocalEndpoint<'_>]) -> String {
         let container = self.container;
         if endpoints.iter().any(|(endpoint, attachment)| endpoint.container.is_none() && !attachment.engine) {
-            return "it was attached by hand, so attach it again with the same as an option".into();
+            return "the container was attached manually, so reattach it with the equivalent option".into();
         }
         match &container.pod {
-            Some(pod) => format!("the network of pod {pod} has started without it, so stop and start the pod"),
+            Some(pod) => format!("the network of pod {pod} was set up without the label, so stop and start the pod"),
             None if container.network_owner != container.id => {
-                "it uses the network of another container, so give the label to that one".into()
+                "the container shares another container's network, so put the label on that container".into()
             }
-            None => "its network has started without it, so stop and start the container".into(),
+            None => "the container's network was set up without the label, so stop and start the container".into(),
         }
     }
 }

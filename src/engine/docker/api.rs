@@ -41,7 +41,7 @@ pub enum DockerApiError {
     #[error("Docker says: {1}")]
     Refused(u16, String),
     /// The response to this path cannot be parsed.
-    #[error("Docker's answer to {0} cannot be read: {1}")]
+    #[error("cannot parse Docker's response to {0}: {1}")]
     Unread(String, String),
 }
 
@@ -119,7 +119,7 @@ impl DockerApi {
         let response = timeout(self.timeout, response).await;
         let response = response.map_err(|_| self.away(format!("no answer within {} s", self.timeout.as_secs())))??;
         let body = Limited::new(response.into_body(), MAX_DOCKER_RESPONSE_SIZE).collect();
-        let body = timeout(self.timeout, body).await.map_err(|_| self.away("it stopped answering"))?;
+        let body = timeout(self.timeout, body).await.map_err(|_| self.away("it stopped responding"))?;
         Ok(body.map_err(|e| self.away(e))?.to_bytes())
     }
 

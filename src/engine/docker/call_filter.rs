@@ -39,10 +39,10 @@ pub(super) async fn serve(daemon: UnixStream, dockerd: DockerApi) {
 async fn pass_on(dockerd: &DockerApi, request: Request<Incoming>) -> Result<Response<Body>, DockerApiError> {
     let (head, body) = request.into_parts();
     let body = Limited::new(body, MAX_FILTERED_CALL_SIZE).collect().await;
-    let body = body.map_err(|_| forbidden("sends Docker no request of this size"))?.to_bytes();
+    let body = body.map_err(|_| forbidden("does not send requests this large to Docker"))?.to_bytes();
     // A new network is allowed only with `STANDALONE_DRIVER`, vxmesh's driver for a dockerd without Swarm.
     let Some(call) = AllowedDockerCall::of(head.method.as_str(), head.uri.path(), &body, STANDALONE_DRIVER) else {
-        return Err(forbidden("does not make this call of Docker's API"));
+        return Err(forbidden("does not allow this Docker API call"));
     };
 
     let response = match call {
@@ -80,7 +80,7 @@ async fn start_failed_container(dockerd: &DockerApi, id: &str) -> Result<Respons
     let container: ContainerInspect = dockerd.get(&format!("/containers/{id}/json")).await?;
     // dockerd may have started it just now. Another start then changes nothing.
     if container.restart_failure().is_none() && !container.state.running {
-        return Err(forbidden("starts only containers that Docker has failed to restart"));
+        return Err(forbidden("only starts containers that Docker failed to restart"));
     }
     dockerd.open(Method::POST, &format!("/containers/{}/start", container.id), "", Bytes::new()).await
 }

@@ -20,8 +20,9 @@ use crate::daemon::monitor::problem::codes;
 use crate::daemon::monitor::supervisor::Job;
 use crate::host::error::{Error, blocking};
 
-const EVENTS_JOB: Job = Job::of_docker("docker-events", Duration::from_secs(1), "new containers get no names or rules")
-    .may_hang("it reads a stream for as long as dockerd runs");
+const EVENTS_JOB: Job =
+    Job::of_docker("docker-events", Duration::from_secs(1), "new containers do not get their DNS names or rules")
+        .may_hang("it follows Docker's event stream for as long as dockerd runs");
 /// A container that still runs this long after a stop signal has ignored it.
 const STOP_SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Signals that stop most containers: INT, QUIT, KILL and TERM. An image may name another one.
@@ -180,7 +181,7 @@ impl DockerDriver {
             endpoints.iter().try_for_each(|endpoint| control.begin_to_stop(endpoint))
         });
         if let Err(e) = stopping.await {
-            tracing::warn!("cannot drain container {name}, so it gets connections until it exits: {e}");
+            tracing::warn!("cannot drain container {name}, so it will keep receiving connections until it exits: {e}");
         }
         let docker = self.clone();
         tokio::spawn(async move {

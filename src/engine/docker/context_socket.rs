@@ -20,7 +20,7 @@ use crate::host::os::socket_file;
 use crate::host::process::context_process::{ContextProcess, path_of};
 use crate::host::process::mounts;
 
-const CONTEXT_JOB: Job = Job::new("docker-context", "calls in Docker's context vxmesh hang or break off");
+const CONTEXT_JOB: Job = Job::new("docker-context", "commands in the vxmesh Docker context may hang or be interrupted");
 
 /// What the proxy in the root helper asks the daemon: one variant for each of [`DaemonLookups`].
 #[derive(Serialize, Deserialize)]
@@ -76,7 +76,7 @@ impl ContextSocket {
         self.adopt(ContextProcess::start(data_dir, &self.listener)?)?;
         match ended {
             // Otherwise, nobody would notice a process that ends after each start.
-            Some(_) => Err(io::Error::other("`vxmesh hold --listener` has ended, and was started again")),
+            Some(_) => Err(io::Error::other("`vxmesh hold --listener` exited and was restarted")),
             None => Ok(()),
         }
     }

@@ -52,7 +52,9 @@ impl DockerHelper {
     /// Serves a connection on which the daemon calls Docker's API.
     pub(crate) fn filter_calls(&self, daemon: UnixStream) -> io::Result<()> {
         let Ok(place) = self.calls.clone().try_acquire_owned() else {
-            return Err(io::Error::other(format!("{MAX_FILTERED_DOCKER_CALLS} calls wait for it")));
+            return Err(io::Error::other(format!(
+                "{MAX_FILTERED_DOCKER_CALLS} Docker API requests are already waiting"
+            )));
         };
 
         let _context = self.runtime.enter();
@@ -90,7 +92,7 @@ impl DockerHelper {
 
     fn serve_context(&self, context: &mut Option<ContextSocket>, path: &Path) -> io::Result<HelperReply> {
         if context.is_some() {
-            return Err(refusal("serves Docker's context only once"));
+            return Err(refusal("can only serve the Docker context once"));
         }
 
         let (ours, theirs) = UnixStream::pair()?;

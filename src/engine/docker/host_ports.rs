@@ -15,8 +15,11 @@ use crate::engine::containers::nullable;
 use crate::host::error::{Error, blocking};
 use crate::host::storage::engine_ports::EnginePorts;
 
-const HOST_PORTS_JOB: Job =
-    Job::of_docker("docker-ports", Duration::from_secs(5), "containers may not reach the ports of Docker's bridges");
+const HOST_PORTS_JOB: Job = Job::of_docker(
+    "docker-ports",
+    Duration::from_secs(5),
+    "containers may be unable to reach ports published on Docker's bridges",
+);
 /// The events of many containers that start at once share one list.
 const HOST_PORTS_DELAY: Duration = Duration::from_millis(300);
 

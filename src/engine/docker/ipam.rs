@@ -42,7 +42,7 @@ impl DockerDriver {
                 }
                 Ok(json!({}))
             }
-            _ => Err(Refusal::NotFound(format!("vxmesh has no call {path:?}")).into()),
+            _ => Err(Refusal::NotFound(format!("vxmesh does not support the call {path:?}")).into()),
         }
     }
 
@@ -51,15 +51,17 @@ impl DockerDriver {
     fn request_pool(&self, request: &IpamPoolRequest) -> Result<Value, Error> {
         let pool: IpNet = match request.pool.as_str() {
             "" if request.ipv6 => {
-                return Err(Error::invalid("vxmesh has no IPv6 subnet of its own to give: choose one with --subnet"));
+                return Err(Error::invalid(
+                    "vxmesh cannot allocate an IPv6 subnet automatically: choose one with --subnet",
+                ));
             }
             "" => {
                 let taken: Vec<IpNet> = self.known().subnets.iter().map(|pending| pending.net).collect();
                 self.control.offer_subnet(&taken)?
             }
-            pool => pool
-                .parse()
-                .map_err(|_| Error::invalid(format!("{pool:?} is no subnet: give one such as 10.1.0.0/24")))?,
+            pool => pool.parse().map_err(|_| {
+                Error::invalid(format!("{pool:?} is not a valid subnet: use a form such as 10.1.0.0/24"))
+            })?,
         };
 
         let range = match request.sub_pool.parse::<IpNet>() {
@@ -67,7 +69,7 @@ impl DockerDriver {
             Ok(range) if pool.contains(&range) => Some(range.trunc()),
             _ => {
                 return Err(Error::invalid(format!(
-                    "address range {} lies outside subnet {pool}: give a part of it",
+                    "address range {} is outside subnet {pool}: specify a range within the subnet",
                     request.sub_pool
                 )));
             }

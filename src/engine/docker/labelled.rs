@@ -26,7 +26,7 @@ use crate::host::error::blocking;
 /// Its interval is short, because a container that is created meanwhile is not foreseen.
 const CREATIONS_JOB: Job =
     Job::of_docker("docker-labels", Duration::from_millis(100), "new containers may start without their rules")
-        .may_hang("it reads a stream for as long as dockerd runs");
+        .may_hang("it follows Docker's event stream for as long as dockerd runs");
 /// `{"type":["container"],"event":["create","destroy"]}`.
 const CREATION_EVENTS_PATH: &str =
     "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22destroy%22%5D%7D";
@@ -133,7 +133,7 @@ impl DockerDriver {
         let networks = self.known().labelled.values().flatten().flatten().cloned().into_set();
         let control = self.control.clone();
         if let Err(e) = blocking(move || control.keep_labelled_networks(&networks)).await {
-            tracing::warn!("cannot store which networks of Docker have containers with rules: {e}");
+            tracing::warn!("cannot save the list of Docker networks whose containers have rules: {e}");
         }
     }
 }

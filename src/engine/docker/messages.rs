@@ -242,7 +242,7 @@ impl DriverEndpointInterface {
 }
 
 pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(body).map_err(|e| Refusal::Invalid(format!("Docker's call cannot be read: {e}")).into())
+    serde_json::from_slice(body).map_err(|e| Refusal::Invalid(format!("cannot parse Docker's request: {e}")).into())
 }
 
 #[cfg(test)]
@@ -262,7 +262,7 @@ mod tests {
         assert_eq!(allowed(json!(null)), Ok(Vec::new()));
         assert!(allowed(json!({ "allow-address": "x" })).unwrap_err().contains("driver-opt"));
         let why = allowed(json!({ "allowed-address": "10.1.0.200" })).unwrap_err();
-        assert!(why.contains("\"allowed-address\": write \"allow-address\""), "{why}");
+        assert!(why.contains("\"allowed-address\": use \"allow-address\""), "{why}");
         assert_eq!(allowed(json!({ PORTMAP_OPTION_KEY: [] })), Ok(Vec::new()));
     }
 }

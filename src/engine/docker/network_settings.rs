@@ -30,8 +30,8 @@ impl NetworkSettings {
         let older = standalone.find(|network| network.name.eq_ignore_ascii_case(&self.name))?;
         let difference = self.difference(node, older)?;
         Some(format!(
-            "network {name} already exists in the cluster, and {difference}: to change it, run `docker compose down` \
-             or remove its containers on all hosts, run `vxmesh network rm {name}`, and try again",
+            "network {name} already exists in the cluster, but {difference}: to change it, remove its containers on \
+             all hosts (for example with `docker compose down`), then run `vxmesh network rm {name}` and try again",
             name = older.name
         ))
     }
@@ -60,7 +60,7 @@ impl NetworkSettings {
                 _ => older.options.get(key) == Some(value) || value.parse() == Ok(node.tables.mtu(older)),
             };
             if !is_equal {
-                return Some(format!("lacks the option {key}={value}"));
+                return Some(format!("does not have the option {key}={value}"));
             }
         }
 
@@ -69,13 +69,13 @@ impl NetworkSettings {
             return Some(format!("has VNI {}", older.vni));
         }
         if let Some(subnet) = self.subnets.iter().find(|net| older.pools.iter().all(|pool| pool.net != **net)) {
-            return Some(format!("lacks the subnet {subnet}"));
+            return Some(format!("does not have the subnet {subnet}"));
         }
 
         let wanted = rule_texts(&node.resolve_rules(&rules).ok()?);
         let in_force = rule_texts(node.tables.rules_of(&Subject::Network(older.id)));
         let rule = wanted.symmetric_difference(&in_force).next()?;
-        Some(format!("{} the rule \"{rule}\"", if wanted.contains(rule) { "lacks" } else { "has" }))
+        Some(format!("{} the rule \"{rule}\"", if wanted.contains(rule) { "does not have" } else { "has" }))
     }
 }
 
@@ -115,11 +115,11 @@ mod tests {
             ("encrypted=true", "", Some("is encrypted")),
             ("", "internal", Some("is not internal")),
             ("internal", "", Some("is internal")),
-            ("", "multicast=true", Some("lacks the option multicast=true")),
+            ("", "multicast=true", Some("does not have the option multicast=true")),
             ("", "com.docker.network.driver.mtu=1300", Some("mtu=1300")),
             ("", "com.docker.network.driver.overlay.vxlanid_list=77", Some("has VNI")),
-            ("", "fd00:9::/64", Some("lacks the subnet fd00:9::/64")),
-            ("", "deny=private", Some("lacks the rule \"deny private\"")),
+            ("", "fd00:9::/64", Some("does not have the subnet fd00:9::/64")),
+            ("", "deny=private", Some("does not have the rule \"deny private\"")),
             ("allow=a.org,b.org", "allow=a.org", Some("has the rule \"allow b.org\"")),
             ("allow=db", "allow-ingress=db", Some("the rule")),
         ];

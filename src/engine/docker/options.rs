@@ -31,9 +31,9 @@ pub(super) fn translate(options: &mut BTreeMap<String, String>) -> Result<(Optio
     check_options(options)?;
     let Some(list) = list else { return Ok((None, rules)) };
     let first = list.split(',').next().and_then(|first| Vni::new(first.trim().parse().ok()?));
-    first
-        .map(|vni| (Some(vni), rules))
-        .ok_or_else(|| Refusal::Invalid(format!("{VXLANID_LIST}={list} is no VNI: give a number up to {}", Vni::MAX)))
+    first.map(|vni| (Some(vni), rules)).ok_or_else(|| {
+        Refusal::Invalid(format!("{VXLANID_LIST}={list} is not a valid VNI: use a number up to {}", Vni::MAX))
+    })
 }
 
 /// What stands between the VNI and the record's id in an offer.
@@ -64,21 +64,21 @@ fn check_bridge_option(key: &str, value: &str) -> Result<(), Refusal> {
     let (changes_nothing, remedy) = match key.trim_start_matches(BRIDGE_OPTION_PREFIX) {
         "name" => (true, ""),
         "enable_icc" => (is_true, "put containers that must not reach each other on separate networks"),
-        "enable_ip_masquerade" => (is_true, "for a network without egress, give --internal"),
-        "host_binding_ipv4" => (value == "0.0.0.0", "name the address with each port, as in -p 127.0.0.1:8080:80"),
-        "gateway_mode_ipv4" | "gateway_mode_ipv6" => (value == "nat", "leave it out"),
-        "default_bridge" | "inhibit_ipv4" => (is_false, "leave it out"),
-        _ => (false, "leave it out"),
+        "enable_ip_masquerade" => (is_true, "for a network without egress, use --internal"),
+        "host_binding_ipv4" => (value == "0.0.0.0", "specify the address for each port, as in -p 127.0.0.1:8080:80"),
+        "gateway_mode_ipv4" | "gateway_mode_ipv6" => (value == "nat", "remove the option"),
+        "default_bridge" | "inhibit_ipv4" => (is_false, "remove the option"),
+        _ => (false, "remove the option"),
     };
     match changes_nothing {
         true => Ok(()),
-        false => Err(Refusal::Invalid(format!("only Docker's bridges can do what {key}={value} asks for: {remedy}"))),
+        false => Err(Refusal::Invalid(format!("{key}={value} is only supported by Docker's bridge driver: {remedy}"))),
     }
 }
 
 /// Refuses IPv6 on a network of Swarm. Each dockerd allocates on its own, from the subnet's first address.
 pub(super) fn check_family(ip: IpAddr) -> Result<(), Refusal> {
-    let why = "Docker's Swarm gives one IPv6 address on several hosts: create the network without --ipv6";
+    let why = "Docker Swarm would assign the same IPv6 address on several hosts: create the network without --ipv6";
     if ip.is_ipv6() { Err(Refusal::Invalid(why.to_owned())) } else { Ok(()) }
 }
 
@@ -88,7 +88,7 @@ pub(super) fn check_auxiliary(name: &str, ip: IpAddr, range: IpNet) -> Result<()
         return Ok(());
     }
     Err(Refusal::Invalid(format!(
-        "a container could get the --aux-address {name}={ip}: give an --ip-range without this address"
+        "--aux-address {name}={ip} could be assigned to a container: specify an --ip-range that excludes it"
     )))
 }
 

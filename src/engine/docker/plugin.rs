@@ -46,7 +46,7 @@ async fn call(State((docker, scope)): DriverHandlerState, uri: Uri, body: Bytes)
         blocking(move || docker.answer(scope, &path, &body)).await
     };
     let answer = answer.unwrap_or_else(|e| {
-        tracing::warn!("{}", abridge(&format!("Docker's call {path} is refused: {e}")));
+        tracing::warn!("{}", abridge(&format!("refused the Docker request {path}: {e}")));
         replies::refusal(&e.to_string())
     });
     replies::respond(answer.to_string())
@@ -80,7 +80,7 @@ impl DockerDriver {
             "NetworkDriver.Leave" | "NetworkDriver.DeleteEndpoint" => self.leave(&read(body)?),
             "NetworkDriver.ProgramExternalConnectivity" => self.open_gateway(&read(body)?),
             "NetworkDriver.RevokeExternalConnectivity" => self.close_gateway(&read(body)?),
-            _ => Err(Refusal::NotFound(format!("vxmesh has no call {path:?}")).into()),
+            _ => Err(Refusal::NotFound(format!("vxmesh does not support the call {path:?}")).into()),
         };
         done.map(|()| json!({}))
     }
@@ -235,7 +235,7 @@ impl DockerDriver {
 
     fn network_to_join(&self, docker_id: &str) -> Result<Id, Error> {
         self.find_network(docker_id).ok_or_else(|| match self.known().refused.get(docker_id) {
-            Some(why) => Error::invalid(format!("vxmesh has refused this network: {why}")),
+            Some(why) => Error::invalid(format!("vxmesh refused this network: {why}")),
             None => unknown(docker_id),
         })
     }
@@ -244,7 +244,8 @@ impl DockerDriver {
         let interface = self.known().created.remove(endpoint);
         interface.ok_or_else(|| {
             Error::from(Refusal::NotFound(format!(
-                "vxmesh was restarted while container interface {endpoint:.12} was made: start the container again"
+                "vxmesh was restarted while container interface {endpoint:.12} was being created: start the container \
+                 again"
             )))
         })
     }
@@ -294,8 +295,8 @@ fn static_route((to, via): &(IpNet, IpAddr)) -> Value {
 
 fn unknown(network: &str) -> Error {
     Refusal::NotFound(format!(
-        "the vxmesh cluster of this host does not know Docker's network {network}: \
-         see `vxmesh node ls` whether this host is in the cluster of the swarm's managers"
+        "Docker network {network} is not in this host's vxmesh cluster: run `vxmesh node ls` to check that this host \
+         is in the same cluster as the Swarm managers"
     ))
     .into()
 }

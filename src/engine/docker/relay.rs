@@ -31,8 +31,8 @@ const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 const RELAY_FAIL_FAST_PERIOD: Duration = Duration::from_secs(8);
 const RELAY_CONNECT_INTERVAL: Duration = Duration::from_millis(50);
 /// The error that `docker` then prints.
-const DAEMON_DOWN_MESSAGE: &str = "vxmesh does not run on this host: start it with `systemctl start vxmesh`, or \
-    with `vxmesh daemon --docker` where there is no systemd";
+const DAEMON_DOWN_MESSAGE: &str = "vxmesh is not running on this host: start it with `systemctl start vxmesh`, or with \
+    `vxmesh daemon --docker` on hosts without systemd";
 
 #[derive(Clone)]
 struct RelayUpstream {
@@ -45,7 +45,7 @@ struct RelayUpstream {
 pub fn run(listen: &Path, daemon: &Path) -> anyhow::Result<()> {
     let none = CapabilitySet::empty();
     let none = CapabilitySets { effective: none, permitted: none, inheritable: none };
-    set_capabilities(None, none).context("cannot give up capabilities")?;
+    set_capabilities(None, none).context("cannot drop capabilities")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         // PID 1 of a PID namespace gets SIGTERM only if it has a handler (pid_namespaces(7)).

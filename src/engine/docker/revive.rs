@@ -19,7 +19,7 @@ use crate::daemon::monitor::supervisor::{Backoff, Job};
 use crate::engine::containers::nullable;
 
 const REVIVAL_JOB: Job =
-    Job::of_docker("docker-revive", Duration::from_secs(5), "containers that dockerd has given up stay stopped");
+    Job::of_docker("docker-revive", Duration::from_secs(5), "containers that dockerd failed to restart remain stopped");
 /// All stopped containers: `{"status":["exited"]}`.
 const EXITED_CONTAINERS_PATH: &str = "/containers/json?all=true&filters=%7B%22status%22%3A%5B%22exited%22%5D%7D";
 /// As that of Docker's own restart policies.
@@ -113,7 +113,7 @@ impl DockerDriver {
         self.known().stopped_containers.insert(id.to_owned(), codes::container_stopped(name, why));
         match self.api.ask(Method::POST, &format!("/containers/{id}/start"), "", Bytes::new()).await {
             Ok(_) => {
-                tracing::info!("container {name} runs again; Docker could not start it before");
+                tracing::info!("restarted container {name}, which Docker had failed to start");
                 self.known().stopped_containers.remove(id)
             }
             Err(e) => self.known().stopped_containers.insert(id.to_owned(), codes::container_stopped(name, e)),

@@ -102,9 +102,9 @@ impl DockerSocketRole {
 
     fn bind_problem(self, path: &Path, why: &io::Error) -> ActiveProblem {
         let remedy = match why.kind() {
-            io::ErrorKind::AddrInUse => "end that process",
-            io::ErrorKind::AlreadyExists => "move the file away",
-            _ => "let it write there",
+            io::ErrorKind::AddrInUse => "stop that process",
+            io::ErrorKind::AlreadyExists => "move the file out of the way",
+            _ => "give the daemon write access to that directory",
         };
         match self {
             DockerSocketRole::Dockerd(_) => codes::plugin_socket_missing(path.display(), why, remedy),

@@ -25,7 +25,7 @@ use crate::host::error::blocking;
 
 /// It polls for changes without an event.
 const NETWORKS_JOB: Job =
-    Job::of_docker("docker-networks", Duration::from_secs(2), "Docker's networks do not follow the cluster's");
+    Job::of_docker("docker-networks", Duration::from_secs(2), "Docker networks are not kept in sync with the cluster");
 /// The backoff before a network that dockerd has refused is created again. A network event of dockerd ends it.
 const REFUSED_NETWORK_BACKOFF: Duration = Duration::from_secs(300);
 /// Docker's networks of this driver: `{"driver":["vxmesh"]}`.
@@ -101,8 +101,8 @@ impl DockerDriver {
     pub(super) fn create_plain_network(&self, new: &messages::DriverNetworkRequest) -> Result<(), Error> {
         if !new.is_given_by(IPAM_ADDRESS_SPACE) {
             return Err(Error::invalid(
-                "Docker's own allocator would give one address on several hosts: \
-                 create the network with \"-d vxmesh --ipam-driver vxmesh\"",
+                "Docker's default IPAM driver would assign the same address on several hosts: create the network with \
+                 \"-d vxmesh --ipam-driver vxmesh\"",
             ));
         }
 
@@ -122,13 +122,13 @@ impl DockerDriver {
     fn offered_network(&self, id: &str, new: &messages::DriverNetworkRequest) -> Result<NetworkRecord, Error> {
         let Some(network) = self.control.all_networks().into_iter().find(|network| network.id.to_string() == id) else {
             return Err(Error::invalid(format!(
-                "the cluster has removed network {id:.12}: for a new one, leave out the option vxlanid_list"
+                "network {id:.12} was removed from the cluster: to create a new one, omit the vxlanid_list option"
             )));
         };
         // dockerd has added a subnet.
         if !new.pools().all(|pool| has_subnet(&network, pool.pool)) {
             return Err(Error::invalid(
-                "Docker before version 28 needs IPv4 on each network: add a subnet with `vxmesh network update \
+                "Docker versions before 28 need an IPv4 subnet on every network: add one with `vxmesh network update \
                  NETWORK --subnet CIDR`",
             ));
         }
@@ -174,8 +174,8 @@ impl DockerDriver {
                 self.control.remove_network(&id.to_string())?;
             }
             Some(NetworkRecord { name, .. }) => tracing::info!(
-                "network {name} stays in the cluster, because this Docker has not created it: \
-                 remove it with `vxmesh network rm {name}`"
+                "network {name} remains in the cluster because it was not created by Docker on this host: remove it \
+                 with `vxmesh network rm {name}`"
             ),
             None => {}
         }
@@ -249,7 +249,7 @@ impl DockerDriver {
             return Some(codes::network_created_twice(name));
         }
         self.known().unlisted_since.remove(&older.id);
-        tracing::warn!("Docker's new network {name} is replaced by the cluster's older one of this name");
+        tracing::warn!("replacing the new Docker network {name} with the cluster's existing network of the same name");
         None
     }
 
@@ -305,7 +305,7 @@ impl DockerDriver {
                     let next = (network.clone(), Instant::now() + REFUSED_NETWORK_BACKOFF);
                     let is_first_refusal = declined.insert(network.id, next).is_none();
                     if is_first_refusal {
-                        tracing::warn!("network {} is not in Docker: {why}", network.name);
+                        tracing::warn!("cannot create network {} in Docker: {why}", network.name);
                     }
                 }
                 Err(e) => return Err(e),
@@ -340,7 +340,7 @@ impl DockerDriver {
             })
         });
         if let Err(e) = named.await {
-            tracing::warn!("network {name} of Docker has another name on other hosts: {e}");
+            tracing::warn!("Docker network {name} has a different name on other hosts: {e}");
         }
     }
 
@@ -353,7 +353,7 @@ impl DockerDriver {
                 true
             }
             Err(e) => {
-                tracing::debug!("network {} stays in Docker: {e}", listed.name);
+                tracing::debug!("cannot remove network {} from Docker: {e}", listed.name);
                 false
             }
         }

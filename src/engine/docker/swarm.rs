@@ -40,7 +40,7 @@ const SWARM_FAST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long fast polling lasts after a change.
 const SWARM_FAST_POLL_PERIOD: Duration = Duration::from_secs(20);
 const SWARM_JOB: Job =
-    Job::of_docker("docker-swarm", SWARM_POLL_INTERVAL, "changes of Swarm's networks and services do not reach vxmesh");
+    Job::of_docker("docker-swarm", SWARM_POLL_INTERVAL, "changes to Swarm networks and services do not reach vxmesh");
 /// Tasks that are to stop, or have stopped: `{"desired-state":["shutdown","remove"]}`.
 const STOPPING_TASKS_PATH: &str = "/tasks?filters=%7B%22desired-state%22%3A%5B%22shutdown%22%2C%22remove%22%5D%7D";
 
@@ -220,6 +220,6 @@ impl DockerDriver {
         // A port that is refused must not cost the service its virtual IP, nor the ports that it has.
         let fewer = self.control.read_node(|node, _| wanted.without_new_ports(&node.tables));
         let is_balanced = fewer.is_some_and(|fewer| self.control.provide_service(&fewer.record, &fewer.vips).is_ok());
-        Some(format!("{}: {why}", if is_balanced { "has ports that stay closed" } else { "is not balanced" }))
+        Some(format!("{}: {why}", if is_balanced { "has ports that cannot be opened" } else { "is not load-balanced" }))
     }
 }

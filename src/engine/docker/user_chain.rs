@@ -232,8 +232,8 @@ impl FilterRule {
         let is_portable = !self.has(&FORWARD_MATCHES) && !self.has(&PORT_MATCHES);
         let instead = self.for_input(program, protocol, "PORT", is_portable);
         format!(
-            "Docker's chain {DOCKER_USER_CHAIN} does not apply to ports that vxmesh opens, so `{}` leaves them open: \
-             for each such port, run `{instead}`",
+            "Docker's chain {DOCKER_USER_CHAIN} does not apply to ports that vxmesh opens, so the rule `{}` does not \
+             protect them: for each port, run `{instead}`",
             self.text()
         )
     }

@@ -30,7 +30,7 @@ pub(super) fn provide(daemon: &Client, asked: &NetavarkNetwork) -> anyhow::Resul
     };
 
     if let Some(Difference { actual, flag }) = difference(asked, &request, &network) {
-        bail!("network {} exists already, {actual}: leave {flag} out, or choose another name", asked.name);
+        bail!("network {} already exists {actual}: omit {flag}, or choose another name", asked.name);
     }
     if !rules.is_empty() {
         check_rules(&rules, &network_rules(daemon, &network.name)?, &network.name)?;
@@ -72,8 +72,8 @@ fn check_rules(asked: &[api::RuleSpec], known: &[api::PolicyRule], network: &str
         (None, None) => return Ok(()),
     };
     bail!(
-        "network {network} exists already, {with_or_without} the rule \"{action} {target}\": leave the rules out, \
-         or change them as `vxmesh policy --help` shows"
+        "network {network} already exists {with_or_without} the rule \"{action} {target}\": omit the rules, or see \
+         `vxmesh policy --help` to change them"
     );
 }
 

@@ -43,7 +43,7 @@ pub fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let read = std::io::stdin().take(MAX_NETAVARK_REQUEST_SIZE).read_to_string(&mut text);
-    let done = read.context("the request cannot be read").and_then(|_| run(&arguments, &text));
+    let done = read.context("cannot read the request").and_then(|_| run(&arguments, &text));
     let (page, status) = match done {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(page)) => (page, ExitCode::SUCCESS),
@@ -71,7 +71,7 @@ fn run(arguments: &[&str], text: &str) -> anyhow::Result<Option<Value>> {
         }
         ["setup", netns] => setup(&daemon_client()?, netns, &parse(text)?).map(Some),
         ["teardown", _] => teardown(&daemon_client()?, &parse(text)?).map(|()| None),
-        _ => bail!("Podman runs this program: see `vxmesh install podman`"),
+        _ => bail!("this program is meant to be run by Podman: see `vxmesh install podman`"),
     }
 }
 
@@ -85,7 +85,7 @@ fn daemon_client() -> anyhow::Result<Client> {
 }
 
 fn parse<T: serde::de::DeserializeOwned>(text: &str) -> anyhow::Result<T> {
-    serde_json::from_str(text).context("the request cannot be read")
+    serde_json::from_str(text).context("cannot parse the request")
 }
 
 fn setup(daemon: &Client, netns: &str, call: &NetavarkExec) -> anyhow::Result<Value> {

@@ -65,7 +65,7 @@ impl NetavarkNetwork {
         let vni = options.remove("vni").as_deref().map(parse_vni).transpose()?;
         let mtu = options
             .remove("mtu")
-            .map(|text| text.parse().with_context(|| format!("{text:?} is no MTU: choose a number of bytes")))
+            .map(|text| text.parse().with_context(|| format!("{text:?} is not a valid MTU: specify a number of bytes")))
             .transpose()?;
 
         let mut labels = BTreeMap::new();
@@ -97,7 +97,7 @@ impl NetavarkNetwork {
     /// Refuses options of `podman network create` that vxmesh does not have.
     fn check_supported(&self) -> anyhow::Result<()> {
         let ranged = self.subnets.iter().flatten().any(|subnet| subnet.lease_range.is_some());
-        ensure!(!ranged, "vxmesh gives the addresses of a subnet to all hosts: leave --ip-range out");
+        ensure!(!ranged, "vxmesh divides the subnet among the hosts itself: omit --ip-range");
 
         for (key, option) in [
             ("dns_enabled", "--disable-dns"),
@@ -105,11 +105,11 @@ impl NetavarkNetwork {
             ("network_dns_servers", "--dns"),
             ("network_interface", "--interface-name"),
         ] {
-            ensure!(!self.is_given(key), "vxmesh does not know {option}: leave it out");
+            ensure!(!self.is_given(key), "vxmesh does not support {option}: remove it");
         }
 
         let driver = &self.rest.get("ipam_options").unwrap_or(&Value::Null)["driver"];
-        ensure!(*driver != "dhcp", "vxmesh gives containers their addresses: leave --ipam-driver out");
+        ensure!(*driver != "dhcp", "vxmesh assigns container addresses itself: omit --ipam-driver");
         Ok(())
     }
 
@@ -151,7 +151,7 @@ fn remove_plugin_options(options: &mut BTreeMap<String, String>) -> anyhow::Resu
 
 fn parse_vni(text: &str) -> anyhow::Result<Vni> {
     let vni = text.parse().ok().and_then(Vni::new);
-    vni.with_context(|| format!("{text:?} is no VNI: choose a number up to {}", Vni::MAX))
+    vni.with_context(|| format!("{text:?} is not a valid VNI: choose a number up to {}", Vni::MAX))
 }
 
 /// The input of `setup` and `teardown`.
@@ -264,14 +264,14 @@ impl NetavarkPortMapping {
     fn published(&self) -> anyhow::Result<Vec<Published>> {
         let at = match self.host_ip.as_str() {
             "" => None,
-            text => Some(text.parse().with_context(|| format!("{text:?} is no address"))?),
+            text => Some(text.parse().with_context(|| format!("{text:?} is not a valid address"))?),
         };
         let mut all = Vec::new();
         for name in self.protocol.split(',') {
-            let protocol = protocol(name).with_context(|| format!("{name:?} is no protocol"))?;
+            let protocol = protocol(name).with_context(|| format!("{name:?} is not a valid protocol"))?;
             for offset in 0..self.range.max(1) {
-                let published = self.host_port.checked_add(offset).context("the ports end at 65535")?;
-                let target = self.container_port.checked_add(offset).context("the ports end at 65535")?;
+                let published = self.host_port.checked_add(offset).context("the port range goes past 65535")?;
+                let target = self.container_port.checked_add(offset).context("the port range goes past 65535")?;
                 all.push(Published::new(Some(published), target, protocol).at_host_ip(at));
             }
         }

@@ -47,7 +47,7 @@ fn a_misspelt_option_of_a_container_is_refused_by_name() {
         parse::<NetavarkExec>(&text.to_string()).unwrap().attach("/n")
     };
     let why = with("allow_address").unwrap_err().to_string();
-    assert!(why.contains("\"allow_address\": write \"allow-address\""), "{why}");
+    assert!(why.contains("\"allow_address\": use \"allow-address\""), "{why}");
     assert!(with("host_interface_name").is_ok());
 }
 
@@ -97,7 +97,7 @@ fn options_that_vxmesh_does_not_have_are_refused() {
         ("ipam_options", json!({ "driver": "dhcp" }), "--ipam-driver"),
     ] {
         let why = refused(key, value).unwrap();
-        assert!(why.ends_with(&format!("{option} out")) || why.contains(&format!("know {option}:")), "{why}");
+        assert!(why.ends_with(&format!("omit {option}")) || why.contains(&format!("support {option}:")), "{why}");
     }
 }
 

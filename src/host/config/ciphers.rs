@@ -68,16 +68,16 @@ fn choose(
         CipherSetting::Aes256Gcm if is_supported(CipherSuite::Aes256Gcm) => vec![CipherSuite::Aes256Gcm],
         CipherSetting::Aes256Gcm => {
             return Err(Error::invalid(
-                "--cipher aes-256-gcm needs a processor with AES instructions, and this one has none: \
-                 use auto or chacha20-poly1305",
+                "--cipher aes-256-gcm needs AES instructions, which this processor does not have: use auto or \
+                 chacha20-poly1305",
             ));
         }
 
         CipherSetting::Aegis256X2 if is_supported(CipherSuite::Aegis256X2) => vec![CipherSuite::Aegis256X2],
         CipherSetting::Aegis256X2 => {
             return Err(Error::invalid(
-                "--cipher aegis-256x2 needs a processor with AES instructions, and with AVX on x86-64: \
-                 use auto or chacha20-poly1305",
+                "--cipher aegis-256x2 needs a processor with AES instructions (and AVX on x86-64): use auto or \
+                 chacha20-poly1305",
             ));
         }
     };
@@ -85,8 +85,8 @@ fn choose(
     let mut ciphers: Vec<_> = suites.into_iter().filter_map(|suite| Some((suite, pace(suite)?))).collect();
     if ciphers.is_empty() {
         return Err(Error::invalid(
-            "this CPU computes every cipher that --cipher allows wrongly: use --cipher auto, or another CPU model \
-             for this virtual machine",
+            "every cipher that --cipher allows gives wrong results on this CPU: use --cipher auto, or choose another \
+             CPU model for this virtual machine",
         ));
     }
 
@@ -118,7 +118,7 @@ fn is_supported(suite: CipherSuite) -> bool {
 fn time_per_frame(suite: CipherSuite) -> Option<Duration> {
     let make = CIPHER_BACKEND.aead_constructor(suite)?;
     if !suite.passes_self_test(make) {
-        tracing::warn!("{} is not offered: it fails its known-answer test on this CPU", suite.name());
+        tracing::warn!("{} is disabled: it fails its known-answer test on this CPU", suite.name());
         return None;
     }
     // Any key will do: no sealed frame leaves this function.
@@ -178,7 +178,7 @@ mod tests {
         let choose = |wanted| choose(wanted, |_| true, |suite| (suite != AEGIS).then_some(Duration::ZERO));
         assert_eq!(choose(CipherSetting::Auto).unwrap().offer().suites, [CHACHA, AES]);
         let refused = choose(CipherSetting::Aegis256X2).unwrap_err().to_string();
-        assert!(refused.contains("wrongly"), "{refused}");
+        assert!(refused.contains("wrong results"), "{refused}");
     }
 
     #[test]

@@ -25,7 +25,7 @@ fn sentence(line: &str, lines: &[&str], message: &str) -> String {
     }
     let is_section_header = line.starts_with('[') && line.ends_with(']') && !line.contains(['"', ',']);
     if is_section_header {
-        return format!("there are no sections here: remove {line}, and write its keys without it");
+        return format!("this file does not use sections: remove the line {line} and keep the keys below it");
     }
 
     let setting = last_setting(lines);
@@ -60,15 +60,15 @@ fn last_setting(lines: &[&str]) -> String {
 /// A sentence that names the key that was probably meant, or else all keys.
 fn unknown_key(key: &str) -> String {
     match most_similar(key, &keys()) {
-        Some(known) => format!("there is no key {key:?}: did you mean `{known}`?"),
-        None => format!("there is no key {key:?}: the keys are {}", keys().join(", ")),
+        Some(known) => format!("unknown key {key:?}: did you mean `{known}`?"),
+        None => format!("unknown key {key:?}: the valid keys are {}", keys().join(", ")),
     }
 }
 
 /// A sentence, if the line has a character that editors and web pages slip in.
 pub(crate) fn invisible_character(line: &str) -> Option<String> {
     let code = u32::from(line.chars().find(|c| is_invisible(*c))?);
-    Some(format!("{line:?} has an invisible character (U+{code:04X}): type the line again"))
+    Some(format!("{line:?} contains an invisible character (U+{code:04X}): retype the line"))
 }
 
 /// Whether a character looks like a space, or like nothing, but is no whitespace in TOML.
@@ -201,7 +201,7 @@ mod tests {
         assert!(mistake("offload = \"on\"").contains("expected `auto` or `off`"));
         assert_eq!(mistake("name = \"a\"\nname = \"b\"\n"), "line 2: name: duplicate key");
         assert!(mistake("name\u{a0}= \"a\"").contains("U+00A0"));
-        assert!(mistake("[daemon]\nname = \"a\"").contains("remove [daemon]"));
+        assert!(mistake("[daemon]\nname = \"a\"").contains("remove the line [daemon]"));
     }
 
     #[test]
@@ -217,6 +217,6 @@ mod tests {
             let said = mistake(&format!("{wrong} = 1"));
             assert!(said.ends_with(&format!("did you mean `{right}`?")), "{said}");
         }
-        assert!(mistake("colour = \"red\"").contains("the keys are name, advertise, "));
+        assert!(mistake("colour = \"red\"").contains("the valid keys are name, advertise, "));
     }
 }

@@ -21,7 +21,7 @@ impl DaemonSettings {
             .map_err(failed(format!("cannot read the configuration file {}", path.display())))?;
         if bytes.len() as u64 > MAX_CONFIG_FILE_SIZE {
             return Err(Error::invalid(format!(
-                "the configuration file {} is larger than {} MiB: see whether it is the right file",
+                "the configuration file {} is larger than {} MiB: check that it is the right file",
                 path.display(),
                 MAX_CONFIG_FILE_SIZE >> 20
             )));

@@ -191,7 +191,7 @@ impl DaemonSettings {
         // empty list it waits for a member to contact it, which NAT prevents.
         let fleet = fleet(self.join.unwrap_or_default(), self.token_file)?;
         if behind_nat && fleet.as_ref().is_some_and(|fleet| fleet.join.is_empty()) {
-            return Err(Error::invalid("no member can invite a host behind NAT: give join as well as token-file"));
+            return Err(Error::invalid("a host behind NAT cannot be invited: set join as well as token-file"));
         }
 
         Ok(DaemonOptions {
@@ -251,27 +251,27 @@ fn node_name(configured: Option<String>) -> Result<String, Error> {
     let name = match configured {
         Some(name) => name,
         None => {
-            let hostname = nix::unistd::gethostname().map_err(failed("cannot read the host's name; give --name"))?;
+            let hostname = nix::unistd::gethostname().map_err(failed("cannot read the hostname; set --name"))?;
             hostname.to_string_lossy().into_owned()
         }
     };
 
     if name.is_empty() {
-        return Err(Error::invalid("the node's name is empty: give --name"));
+        return Err(Error::invalid("the host's name is empty: set --name"));
     }
     Ok(name)
 }
 
 fn check_ports(data_port: u16, gossip_port: u16) -> Result<(), Error> {
     if data_port == 0 {
-        return Err(Error::invalid("data port 0 is no port: leave it out for 4789"));
+        return Err(Error::invalid("data port 0 is not a valid port: omit the setting to use 4789"));
     }
     if gossip_port == 0 {
-        return Err(Error::invalid("gossip port 0 is no port: leave it out for 7946"));
+        return Err(Error::invalid("gossip port 0 is not a valid port: omit the setting to use 7946"));
     }
     if gossip_port == data_port {
         return Err(Error::invalid(format!(
-            "the data port and the gossip port are both {data_port}: give one of them another"
+            "the data port and the gossip port are both {data_port}: change one of them"
         )));
     }
     Ok(())
@@ -280,8 +280,8 @@ fn check_ports(data_port: u16, gossip_port: u16) -> Result<(), Error> {
 fn check_unset_behind_nat(key: &str, address: Option<&str>) -> Result<(), Error> {
     if address.is_some() {
         return Err(Error::invalid(format!(
-            "a host with --behind-nat has no address that others use: leave out --{key}, also in the \
-             configuration file, or leave out --behind-nat if ports are forwarded to this host"
+            "a host with --behind-nat has no address that other hosts can use: remove --{key} from the command line \
+             and the configuration file, or remove --behind-nat if ports are forwarded to this host"
         )));
     }
     Ok(())
@@ -303,16 +303,17 @@ fn is_unicast(ip: &IpAddr) -> bool {
 
 fn check_listen(listen: &str, advertise: Option<&str>) -> Result<(), Error> {
     let Some(public) = advertise.and_then(|text| text.parse().ok()).filter(is_unicast) else {
-        let given = advertise.map(|text| format!(", and {text:?} is none")).unwrap_or_default();
+        let given = advertise.map(|text| format!(", but {text:?} is not such an address")).unwrap_or_default();
         return Err(Error::invalid(format!(
-            "--listen needs the IP address at which other hosts reach this one{given}: give it to --advertise, or \
-             without NAT give only --advertise {listen}"
+            "--listen needs the IP address at which other hosts reach this one{given}: set it with --advertise, or \
+             without NAT use only --advertise {listen}"
         )));
     };
 
     match listen.parse::<IpAddr>() {
         Ok(local) if local.is_ipv4() != public.is_ipv4() => Err(Error::invalid(format!(
-            "--advertise {public} and --listen {local} are of different families: give two IPv4 or two IPv6 addresses"
+            "--advertise {public} and --listen {local} are in different address families: use two IPv4 or two IPv6 \
+             addresses"
         ))),
         _ => Ok(()),
     }
@@ -322,7 +323,7 @@ fn parse_forget_after(text: &str) -> Result<Duration, Error> {
     let limit = humantime::parse_duration(text).ok().filter(|limit| !limit.is_zero());
     limit.ok_or_else(|| {
         Error::invalid(format!(
-            "hosts cannot be removed after {text:?}: give a time such as 24h, or leave forget-after out"
+            "{text:?} is not a valid time for forget-after: use a duration such as 24h, or omit the setting"
         ))
     })
 }
@@ -331,8 +332,8 @@ fn check_container_metrics(containers: usize) -> Result<usize, Error> {
     match containers <= MAX_CONTAINER_METRICS {
         true => Ok(containers),
         false => Err(Error::invalid(format!(
-            "{containers} containers cannot have metrics of their own: \
-             give container-metrics {MAX_CONTAINER_METRICS} at most"
+            "cannot export metrics for {containers} containers: set container-metrics to {MAX_CONTAINER_METRICS} or \
+             less"
         ))),
     }
 }
@@ -341,7 +342,7 @@ fn metrics_address(text: &str) -> Result<SocketAddr, Error> {
     let address = text.parse().ok().filter(|address: &SocketAddr| address.port() != 0);
     address.ok_or_else(|| {
         Error::invalid(format!(
-            "metrics cannot be at {text:?}: give an address of this host and a port, such as 192.0.2.1:9105"
+            "cannot serve metrics on {text:?}: specify a local address and port, such as 192.0.2.1:9105"
         ))
     })
 }
@@ -350,9 +351,7 @@ fn fleet(join: Vec<String>, token_file: Option<PathBuf>) -> Result<Option<AutoJo
     match (join.is_empty(), token_file) {
         (true, None) => Ok(None),
         (_, Some(token_file)) => Ok(Some(AutoJoinConfig { join, token_file })),
-        (false, None) => {
-            Err(Error::invalid("this host is to join a cluster without its token: give token-file as well as join"))
-        }
+        (false, None) => Err(Error::invalid("joining a cluster requires its token: set token-file as well as join")),
     }
 }
 
@@ -361,7 +360,8 @@ pub fn docker_socket(host: &str) -> Result<PathBuf, Error> {
     match host.strip_prefix("unix://") {
         Some(path) if path.starts_with('/') => Ok(path.into()),
         _ => Err(Error::invalid(format!(
-            "Docker's API cannot be at {host:?}: give the socket of this host's dockerd, such as {DEFAULT_DOCKER}"
+            "{host:?} is not a supported Docker address: give the socket of this host's dockerd, such as \
+             {DEFAULT_DOCKER}"
         ))),
     }
 }
@@ -398,11 +398,11 @@ mod tests {
         assert_eq!((cloud.public_address(), cloud.local_address()), ("2001:db8::7".parse().ok(), Some("eth0")));
         assert_eq!(options("advertise = '192.0.2.7'").unwrap().public_address(), None);
         for (text, words) in [
-            ("behind-nat = true\nadvertise = 'eth0'", "leave out --advertise"),
-            ("listen = 'eth0'", "give only --advertise eth0"),
-            ("listen = 'eth0'\nadvertise = 'eth1'", "\"eth1\" is none"),
-            ("listen = 'eth0'\nadvertise = '0.0.0.0'", "\"0.0.0.0\" is none"),
-            ("listen = 'fd00::1'\nadvertise = '192.0.2.7'", "different families"),
+            ("behind-nat = true\nadvertise = 'eth0'", "remove --advertise"),
+            ("listen = 'eth0'", "use only --advertise eth0"),
+            ("listen = 'eth0'\nadvertise = 'eth1'", "\"eth1\" is not such an address"),
+            ("listen = 'eth0'\nadvertise = '0.0.0.0'", "\"0.0.0.0\" is not such an address"),
+            ("listen = 'fd00::1'\nadvertise = '192.0.2.7'", "different address families"),
         ] {
             assert!(options(text).unwrap_err().to_string().contains(words), "{text}");
         }
@@ -464,7 +464,7 @@ mod tests {
         assert_eq!(fleet("").unwrap(), None);
         assert!(fleet("join = [\"a\"]").unwrap_err().to_string().contains("token-file"));
         assert!(fleet("token-file = '/t'").unwrap().unwrap().join.is_empty());
-        assert!(fleet("token-file = '/t'\nbehind-nat = true").unwrap_err().to_string().contains("give join"));
+        assert!(fleet("token-file = '/t'\nbehind-nat = true").unwrap_err().to_string().contains("set join"));
     }
 
     #[test]

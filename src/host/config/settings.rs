@@ -15,120 +15,121 @@ use super::workers::WorkerCount;
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 #[allow(rustdoc::broken_intra_doc_links)] // the fields' comments are the help, with defaults in brackets
 pub struct DaemonSettings {
-    /// Keep the state in this directory [default: /var/lib/vxmesh; without root, ~/.local/state/vxmesh]
+    /// The state directory [default: /var/lib/vxmesh; without root, ~/.local/state/vxmesh]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// The socket of the API. On the command line, this is a global option.
     #[arg(skip)]
     pub socket: Option<PathBuf>,
-    /// Let this group's members use the API's socket, and so do all that root can do with vxmesh
+    /// Let this group use the API socket; its members get full control of vxmesh
     #[arg(long, value_name = "GROUP")]
     pub socket_group: Option<String>,
-    /// Become this user after the start, confined by seccomp and Landlock; a small helper process keeps root. With
-    /// root, the daemon is not confined
+    /// Switch to this user after startup, confined by seccomp and Landlock; a small helper process keeps root. `--user
+    /// root` disables confinement
     #[arg(long, value_name = "NAME", env = "VXMESH_USER", hide_env_values = true)]
     pub user: Option<String>,
-    /// The node's name [default: the host's]
+    /// This host's name in the cluster [default: the hostname]
     #[arg(long)]
     pub name: Option<String>,
-    /// The VTEP, where VXLAN is sent from and received at [default: the default route's interface]
+    /// The address for sending and receiving VXLAN (the VTEP) [default: the default route's interface]
     #[arg(long, value_name = "IP|IFACE")]
     pub advertise: Option<String>,
-    /// Bind this address or interface, to which a cloud or a router forwards the address of --advertise (1:1 NAT)
+    /// The local address or interface to bind to, if a cloud or router forwards the --advertise address to this host
+    /// (1:1 NAT)
     #[arg(long, value_name = "IP|IFACE")]
     pub listen: Option<String>,
-    /// Take part from behind a NAT router, without any open port; all traffic is encrypted. The cluster needs a member
+    /// Run behind a NAT router with no open ports; all traffic is encrypted. The cluster needs at least one member
     /// without this option
     #[arg(long, value_name = "BOOL", hide_possible_values = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub behind_nat: Option<bool>,
-    /// This host is often away, as a laptop is: it does not vote, keeps few free addresses, and its absence is no
-    /// problem on other hosts
+    /// Mark this host as often offline, like a laptop: it does not vote, reserves few addresses, and other hosts do not
+    /// report its absence
     #[arg(long, value_name = "BOOL", hide_possible_values = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub intermittent: Option<bool>,
-    /// The UDP port of VXLAN, here and at every peer [default: 4789]
+    /// The UDP port for VXLAN, the same on all hosts [default: 4789]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub data_port: Option<u16>,
-    /// The UDP and TCP port of this host for control traffic [default: 7946]
+    /// This host's UDP and TCP port for control traffic [default: 7946]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub gossip_port: Option<u16>,
-    /// Super-frames and checksum offload at the containers' TAPs [default: auto]
+    /// Segmentation and checksum offload on the containers' TAPs [default: auto]
     #[arg(long, value_enum, value_name = "MODE")]
     pub offload: Option<OffloadMode>,
-    /// UDP segmentation offload, to other hosts and to the outside [default: auto]
+    /// UDP segmentation offload to other hosts and external networks [default: auto]
     #[arg(long, value_enum, value_name = "MODE")]
     pub udp_gso: Option<OffloadMode>,
-    /// Partial inner TCP checksums to other nodes [default: auto]
+    /// Send partial inner TCP checksums to other hosts [default: auto]
     #[arg(long, value_enum, value_name = "MODE")]
     pub partial_checksums: Option<OffloadMode>,
-    /// TCP frames above 64 KiB to containers [default: auto]
+    /// Send TCP frames above 64 KiB to containers [default: auto]
     #[arg(long, value_enum, value_name = "MODE")]
     pub big_tcp: Option<OffloadMode>,
-    /// Threads that carry frames, 1 to 15; auto is 1 up to 3 cores, then a quarter of the cores,
-    /// from 2 to 8 [default: auto]
+    /// Forwarding threads, from 1 to 15. With auto, hosts with up to 3 cores use one thread, and larger hosts use one
+    /// per four cores (2 to 8 threads) [default: auto]
     #[arg(long, value_name = "N|auto", env = "VXMESH_WORKERS", hide_env_values = true)]
     pub workers: Option<WorkerCount>,
-    /// Poll briefly for replies instead of sleeping; false saves CPU time, but adds latency [default: true]
+    /// Poll briefly for replies instead of sleeping, which lowers latency but uses more CPU time [default: true]
     #[arg(long, value_name = "BOOL", hide_possible_values = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub busy_poll: Option<bool>,
-    /// A resolver for names outside the cluster; repeat for more [default: the host's]
+    /// A resolver for names outside the cluster (repeatable) [default: the host's resolvers]
     #[arg(long, value_name = "IP", value_parser = address)]
     pub dns: Option<Vec<IpAddr>>,
-    /// The cipher of encrypted networks; auto is the fastest one [default: auto]
+    /// The cipher for encrypted networks; auto picks the fastest [default: auto]
     #[arg(long, value_enum, value_name = "CIPHER")]
     pub cipher: Option<CipherSetting>,
-    /// Let containers reach this address or subnet, though refused by default (the host's own
-    /// addresses, link-local ones, the cloud's metadata); repeat for more
+    /// Let containers reach this address or subnet; host, link-local and cloud metadata addresses are blocked by
+    /// default (repeatable)
     #[arg(long, value_name = "CIDR", value_parser = destination)]
     #[serde(default, deserialize_with = "destinations")]
     pub allow_egress: Option<Vec<IpNet>>,
-    /// Keep containers' TCP source ports below 1024 towards this address or subnet, as NFS servers
-    /// demand; the servers then trust all containers like root of this host; repeat for more
+    /// Preserve TCP source ports below 1024 when containers connect to this address or subnet, as NFS requires. Those
+    /// servers will then trust every container as they trust root on this host (repeatable)
     #[arg(long, value_name = "CIDR", value_parser = destination)]
     #[serde(default, deserialize_with = "destinations")]
     pub allow_privileged_ports: Option<Vec<IpNet>>,
-    /// Serve this host's Docker at this socket [default: $DOCKER_HOST, or
-    /// unix:///var/run/docker.sock]. The default ports are then 4790 and 7947
+    /// Provide networking for the Docker daemon at this socket [default: $DOCKER_HOST, or unix:///var/run/docker.sock].
+    /// Changes the default ports to 4790 and 7947
     #[arg(long, value_name = "SOCKET")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "")]
     pub docker: Option<String>,
-    /// Let Prometheus read /metrics at this address of the host, such as 192.0.2.1:9105
+    /// Serve Prometheus metrics at /metrics on this local address, such as 192.0.2.1:9105
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub metrics: Option<String>,
-    /// Give this many containers metrics of their own, the oldest first [default: 0]
+    /// Export per-container metrics for up to this many containers, starting with the oldest [default: 0]
     #[arg(long, value_name = "N")]
     pub container_metrics: Option<usize>,
-    /// Append a line of JSON for each connection of this host's containers; at 64 MiB the file becomes FILE.1
+    /// Log local containers' connections to this file as JSON lines; rotated to FILE.1 at 64 MiB
     #[arg(long, value_name = "FILE")]
     pub flow_log: Option<PathBuf>,
-    /// The networks whose frames root on other hosts may capture here [default: plain]
+    /// The traffic that root on other hosts may capture here [default: plain]
     #[arg(long, value_enum, value_name = "NETWORKS")]
     pub remote_capture: Option<RemoteCapture>,
-    /// The most that this host relays between hosts behind NAT, such as 100mbit [default: 10gbit]
+    /// The bandwidth limit for relaying between hosts behind NAT, such as 100mbit [default: 10gbit]
     #[arg(long, value_name = "RATE")]
     pub relay_limit: Option<String>,
-    /// Share a full line to other hosts fairly: auto, off, or a rate such as 18mbit if the bottleneck is a router with
-    /// 20 Mbit/s [default: auto]
+    /// Fair queueing on a saturated uplink: auto, off, or a rate limit (such as 18mbit behind a 20 Mbit/s router)
+    /// [default: auto]
     #[arg(long, value_name = "auto|off|RATE")]
     pub uplink: Option<String>,
-    /// How to write the log: for people, or as one JSON object a line [default: text]
+    /// The log format: plain text, or one JSON object per line [default: text]
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
-    /// The least important lines of the log; each -v is one level more [default: info]
+    /// The minimum level to log; each -v adds one level of detail [default: info]
     #[arg(long, value_enum, value_name = "LEVEL")]
     pub log_level: Option<LogLevel>,
-    /// Join the cluster of this host at every start, unless this host is a member; repeat for more.
-    /// The first host of the list sets the cluster up once more than half of the list answers
+    /// Join the cluster through this host at startup, unless already a member (repeatable). The first host listed
+    /// creates the cluster when a majority of those listed answer
     #[arg(long, value_name = "HOST[:PORT]", value_parser = host)]
     pub join: Option<Vec<String>>,
-    /// The file with the token to join with, from `vxmesh cluster token --new`. Without --join, this host waits for
-    /// `vxmesh cluster invite` on a member
+    /// A file containing the join token from `vxmesh cluster token --new`. Without --join, this host waits for a member
+    /// to run `vxmesh cluster invite`
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Remove hosts from the cluster that stay away for this long, such as 24h [default: never].
-    /// A removed host that comes back joins as a new node
+    /// Remove hosts that have been down for this long, such as 24h [default: never]. A removed host that returns joins
+    /// as a new member
     #[arg(long, value_name = "TIME")]
     pub forget_after: Option<String>,
 }
@@ -212,7 +213,7 @@ pub enum CipherSetting {
     #[serde(rename = "chacha20-poly1305")]
     #[value(name = "chacha20-poly1305")]
     ChaCha20Poly1305,
-    /// AEGIS-256X2 only, which hosts before version 0.3 lack.
+    /// AEGIS-256X2 only; requires version 0.3 or later.
     #[serde(rename = "aegis-256x2")]
     #[value(name = "aegis-256x2")]
     Aegis256X2,
@@ -224,10 +225,10 @@ pub enum CipherSetting {
 pub enum RemoteCapture {
     /// None.
     Off,
-    /// Frames of networks without encryption.
+    /// Frames on unencrypted networks.
     #[default]
     Plain,
-    /// Frames of all networks.
+    /// Frames on all networks.
     All,
 }
 
@@ -236,10 +237,10 @@ named! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
     #[serde(rename_all = "lowercase")]
     pub enum LogFormat {
-        /// For people.
+        /// Human-readable text.
         #[default]
         Text = "text",
-        /// One JSON object a line.
+        /// One JSON object per line.
         Json = "json",
     }
 }
@@ -249,12 +250,12 @@ named! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
     #[serde(rename_all = "lowercase")]
     pub enum LogLevel {
-        /// Problems.
+        /// Problems only.
         Warn = "warn",
-        /// Also changes of hosts, networks and endpoints.
+        /// Also changes to hosts, networks and endpoints.
         #[default]
         Info = "info",
-        /// Also the steps between them.
+        /// Also the intermediate steps.
         Debug = "debug",
         /// Everything.
         Trace = "trace",
@@ -273,14 +274,15 @@ pub(crate) fn host(text: &str) -> Result<String, String> {
     if is_address || (is_name && is_port) {
         return Ok(text.into());
     }
-    Err("not a host: write its name or address and, after a colon, a port if it is not 7946; \
-         an IPv6 address with a port stands in brackets, [fd00::1]:7946"
+    Err("not a host: write a name or an address, followed by :PORT if the port is not 7946; an IPv6 address with a \
+        port needs brackets, as in [fd00::1]:7946"
         .into())
 }
 
 /// `10.1.0.2`.
 pub(crate) fn address(text: &str) -> Result<IpAddr, String> {
-    text.parse().map_err(|_| "not an IP address: write it without a prefix length, 10.1.0.2 or fd00:1::2".into())
+    text.parse()
+        .map_err(|_| "not an IP address: write it without a prefix length, such as 10.1.0.2 or fd00:1::2".into())
 }
 
 /// An address or a subnet.

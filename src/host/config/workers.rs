@@ -44,7 +44,7 @@ impl TryFrom<toml::Value> for WorkerCount {
 }
 
 fn refusal(what: &str) -> String {
-    format!("{what} is no number of workers: write 1 to {MAX_WORKERS}, or \"auto\"")
+    format!("{what} is not a valid number of workers: write 1 to {MAX_WORKERS}, or \"auto\"")
 }
 
 #[cfg(test)]

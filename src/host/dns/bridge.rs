@@ -86,7 +86,10 @@ impl BridgeResolvers {
             Ok(())
         });
         let failure = done.err().map(|e| {
-            format!("the cluster's names may not resolve beside the engine's bridge: {e}; take it off that bridge")
+            format!(
+                "cluster names may not resolve while the container is also on the engine's bridge network ({e}): \
+                 disconnect the container from that network"
+            )
         });
         self.failure.store(Arc::new(failure));
     }

@@ -61,8 +61,12 @@ impl EngineRedirect {
             });
             match changed {
                 Ok(()) => *installed = Some(closed),
-                Err(e) if closed => failure = Some(format!("Docker's resolver leads around the rules for names: {e}")),
-                Err(e) => failure = Some(format!("Docker's resolver stays closed, so outside names fail: {e}")),
+                Err(e) if closed => {
+                    failure = Some(format!("Docker's resolver can be used to bypass name-based rules: {e}"))
+                }
+                Err(e) => {
+                    failure = Some(format!("Docker's resolver is still blocked, so external names do not resolve: {e}"))
+                }
             }
         }
 

@@ -82,7 +82,7 @@ impl GatewayResolvConfs {
         // The socket may lie in /tmp, where anybody can prepare links.
         let metadata = fs::symlink_metadata(&self.directory);
         if !metadata.is_ok_and(|found| found.is_dir() && found.uid() == geteuid().as_raw()) {
-            return Err(io::Error::other("it is no directory of the daemon's user"));
+            return Err(io::Error::other("it is not a directory owned by the daemon's user"));
         }
         fs::set_permissions(&self.directory, Permissions::from_mode(0o755))
     }

@@ -43,7 +43,7 @@ pub(super) fn close_others(ports: Option<[u16; 2]>) -> Result<(), Error> {
 pub(super) fn check_engine() -> Result<(), Error> {
     match iptables::run(IptablesCall::List(IptablesListing::DockerOutput))?.contains("--to-destination") {
         true => Ok(()),
-        false => Err(Error::Failed("the container engine has no resolver in the container".to_owned())),
+        false => Err(Error::Failed("the container has no embedded DNS resolver".to_owned())),
     }
 }
 

@@ -382,7 +382,7 @@ impl DnsServer {
         wanted: &SandboxDnsSpec,
     ) -> Result<(DnsServerTask, Option<Arc<EngineRedirect>>), Error> {
         let Some(namespace) = netns::find(&wanted.sandbox, identity)? else {
-            return Err(Error::Failed("cannot serve DNS: the container's network namespace is not found".to_owned()));
+            return Err(Error::Failed("cannot serve DNS: the container's network namespace was not found".to_owned()));
         };
 
         if wanted.engine {
@@ -474,7 +474,10 @@ impl DnsServer {
         if let Entry::Vacant(vacant) = self.early().entry(namespace.id()) {
             match namespace.run(|| EngineDnsSockets::open_early(runtime)) {
                 Ok(sockets) => drop(vacant.insert(Some(sockets))),
-                Err(e) => tracing::warn!("a container's first queries may pass its rules, and open no address: {e}"),
+                Err(e) => tracing::warn!(
+                    "a container's first DNS queries may bypass its rules, and connections to the resolved addresses \
+                     may be refused: {e}"
+                ),
             }
         }
     }

@@ -27,7 +27,7 @@ impl NofollowPath<'_> {
     fn find(path: &Path) -> io::Result<NofollowPath<'_>> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let (Some(name), Some(parent)) = (path.file_name(), path.parent()) else {
-            return Err(wrong("it is no file's path"));
+            return Err(wrong("it is not a file path"));
         };
         let mut directory = openat(CWD, "/", flags, Mode::empty())?;
         let mut so_far = PathBuf::from("/");
@@ -35,11 +35,11 @@ impl NofollowPath<'_> {
             match part {
                 Component::RootDir => continue,
                 Component::Normal(part) => so_far.push(part),
-                _ => return Err(wrong("it has \"..\" in it")),
+                _ => return Err(wrong("it contains \"..\"")),
             }
             directory = match openat(&directory, part.as_os_str(), flags, Mode::empty()) {
                 Err(e) if e == rustix::io::Errno::NOTDIR => {
-                    let why = format!("{} is a symbolic link, or no directory", so_far.display());
+                    let why = format!("{} is a symbolic link or is not a directory", so_far.display());
                     return Err(io::Error::new(ErrorKind::NotADirectory, why));
                 }
                 opened => opened?,
@@ -54,7 +54,7 @@ impl NofollowPath<'_> {
         let file = File::from(openat(&self.directory, self.name, flags, Mode::empty())?);
         match file.metadata()?.is_file() {
             true => Ok(file),
-            false => Err(wrong("it is no regular file")),
+            false => Err(wrong("it is not a regular file")),
         }
     }
 
@@ -78,7 +78,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
     };
     // Only the beginning of such a file could be put back.
     if file.metadata()?.len() > MAX_RESOLV_CONF_SIZE {
-        return Err(wrong("it is too long for a resolv.conf"));
+        return Err(wrong("it is too large for a resolv.conf"));
     }
     text(file).map(Some)
 }

@@ -119,8 +119,8 @@ pub(crate) fn resolv_conf_path(request: &api::Attach) -> Result<Option<PathBuf>,
     let Some(path) = &request.resolv_conf else { return Ok(of_namespace(&request.sandbox)) };
     if matches!(request.sandbox, Sandbox::Tap(_)) {
         return Err(Error::invalid(
-            "a TAP on the host has no resolv.conf: leave --resolv-conf out, and set up the resolver of the virtual \
-             machine",
+            "a virtual machine's TAP has no resolv.conf: omit --resolv-conf, and configure the resolver inside the \
+             virtual machine",
         ));
     }
 
@@ -131,11 +131,12 @@ pub(crate) fn resolv_conf_path(request: &api::Attach) -> Result<Option<PathBuf>,
     match nofollow::read(&path) {
         // This case comes first: a daemon with `--user` may be unable to see the directory, and would call it missing.
         Ok(None) if helper::client().is_some() && etc_netns::of(&path).is_none() => Err(Error::invalid(format!(
-            "{} is missing, and a daemon with --user makes none outside /etc/netns: make an empty one with touch",
+            "{} does not exist, and a daemon with --user cannot create files outside /etc/netns: create it first with \
+             `touch`",
             path.display()
         ))),
         Ok(None) if !path.parent().is_some_and(Path::is_dir) => {
-            Err(invalid_path(&path, "lies in no directory that is there"))
+            Err(invalid_path(&path, "is in a directory that does not exist"))
         }
         Ok(_) => Ok(Some(path)),
         Err(e) => Err(invalid_path(&path, &format!("cannot be written ({e})"))),
@@ -143,7 +144,7 @@ pub(crate) fn resolv_conf_path(request: &api::Attach) -> Result<Option<PathBuf>,
 }
 
 fn invalid_path(path: &Path, why: &str) -> Error {
-    Error::invalid(format!("{} {why}: give the path of a resolv.conf, without symbolic links", path.display()))
+    Error::invalid(format!("{} {why}: specify the path of a resolv.conf, without symbolic links", path.display()))
 }
 
 /// As [`resolv_conf_path`], for a followed container that has restarted. It needs its network even if the file cannot
@@ -193,7 +194,7 @@ fn write_error(path: &Path, e: io::Error) -> Error {
 }
 
 fn restore_error(path: &Path, e: io::Error) -> Error {
-    failed(format!("cannot restore {}, which still names {RESOLVER_IP}", path.display()))(e)
+    failed(format!("cannot restore {}, which still points to {RESOLVER_IP}", path.display()))(e)
 }
 
 /// The text to restore later, if the file has `text` now. If an earlier daemon has lost its state, `text`

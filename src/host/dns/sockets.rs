@@ -76,10 +76,10 @@ impl DnsSockets {
             Ok(DnsSockets { redirect: Some(redirect), ..sockets })
         });
         redirected.or_else(|why| {
-            tracing::debug!("no DNS server in this container can listen at 0.0.0.0:{RESOLVER_PORT}: {why}");
+            tracing::debug!("no DNS server in this container can listen on 0.0.0.0:{RESOLVER_PORT}: {why}");
             KernelFeature::BpfSkLookup.record_missing(&why);
             at_resolver_port.map_or_else(|| DnsSockets::bind(RESOLVER_PORT), Ok).map_err(failed(format!(
-                "cannot serve DNS at {RESOLVER_IP}:{RESOLVER_PORT}; end what else listens there"
+                "cannot serve DNS on {RESOLVER_IP}:{RESOLVER_PORT}; stop any other program that is listening there"
             )))
         })
     }
@@ -90,7 +90,7 @@ impl DnsSockets {
 
     /// Opens sockets at ::1, and returns their ports for UDP and TCP. Call this on a thread in the sandbox's namespace.
     pub(super) fn open_ipv6(runtime: &Handle) -> Result<(RegisteredDnsSockets, [u16; 2]), Error> {
-        let (sockets, ports) = DnsSockets::bind_ipv6().map_err(failed("cannot serve DNS at ::1"))?;
+        let (sockets, ports) = DnsSockets::bind_ipv6().map_err(failed("cannot serve DNS on ::1"))?;
         Ok((sockets.register(runtime)?, ports))
     }
 

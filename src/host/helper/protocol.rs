@@ -186,33 +186,32 @@ impl HelperRequest {
         match self {
             HelperRequest::ReadResolverFile(path) => {
                 let is_hosts_of_namespace = is_named(path, "hosts") && is_in_etc_netns(path);
-                require(
-                    is_named(path, "resolv.conf") || is_hosts_of_namespace,
-                    "reads only files that are named resolv.conf",
-                )
+                require(is_named(path, "resolv.conf") || is_hosts_of_namespace, "only reads files named resolv.conf")
             }
             HelperRequest::WriteResolvConf(path, _) => {
-                require(is_named(path, "resolv.conf"), "writes only files that are named resolv.conf")
+                require(is_named(path, "resolv.conf"), "only writes files named resolv.conf")
             }
             HelperRequest::RemoveResolvConf(path) => require(
                 is_named(path, "resolv.conf") && is_in_etc_netns(path),
                 "removes only /etc/netns/NAME/resolv.conf",
             ),
             HelperRequest::MakeEtcNetns(dir) | HelperRequest::RemoveEtcNetns(dir) => {
-                require(is_etc_netns_child(dir), "changes only the directories /etc/netns/NAME")
+                require(is_etc_netns_child(dir), "only changes directories of the form /etc/netns/NAME")
             }
 
             HelperRequest::WriteGatewayFiles(networks) => {
-                require(networks.keys().all(|name| is_file_name(name)), "takes only valid names of networks")
+                require(networks.keys().all(|name| is_file_name(name)), "only accepts valid network names")
             }
             HelperRequest::OpenSettings(path) => {
-                require(setup.readable.contains(path), "opens only the configuration and the token's file")
+                require(setup.readable.contains(path), "only opens the configuration file and the token file")
             }
             HelperRequest::InNamespace(NamespaceRequest::OpenPlainTap(name) | NamespaceRequest::ThreadedNapi(name)) => {
-                require(is_file_name(name) && name.len() < IFNAMSIZ, "takes only valid names of interfaces")
+                require(is_file_name(name) && name.len() < IFNAMSIZ, "only accepts valid interface names")
             }
             // Only a daemon that does not serve Docker may end the context process.
-            HelperRequest::DismissContext => require(setup.dockerd.is_none(), "keeps the context of its Docker"),
+            HelperRequest::DismissContext => {
+                require(setup.dockerd.is_none(), "does not stop the Docker context while Docker support is enabled")
+            }
 
             // These name no path, process or container.
             HelperRequest::ProcessNamespaces

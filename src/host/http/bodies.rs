@@ -29,7 +29,8 @@ pub(crate) async fn read(
     timeout(BODY_TIMEOUT, collect(body, limit)).await.unwrap_or_else(|_| {
         let seconds = BODY_TIMEOUT.as_secs();
         let why = format!(
-            "the request's body was not read within {seconds} s: send it at once, and fewer large requests at a time"
+            "the request body was not received within {seconds} s: send it faster, or send fewer large requests at a \
+             time"
         );
         Err((StatusCode::REQUEST_TIMEOUT, why))
     })
@@ -45,12 +46,12 @@ async fn collect(
     let mut bytes = Vec::new();
     let mut share = None;
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|e| (StatusCode::BAD_REQUEST, format!("the request's body broke off: {e}")))?;
+        let frame = frame.map_err(|e| (StatusCode::BAD_REQUEST, format!("the request body was cut off: {e}")))?;
         let Ok(data) = frame.into_data() else { continue };
 
         let len = bytes.len() + data.len();
         if len > limit {
-            let why = format!("the request's body is too large: at most {limit} bytes are read");
+            let why = format!("the request body is too large: the maximum is {limit} bytes");
             return Err((StatusCode::PAYLOAD_TOO_LARGE, why));
         }
 

@@ -150,7 +150,7 @@ impl Netlink {
         match self.wait(request.execute().try_collect::<Vec<_>>()) {
             Ok(found) => Ok(found.into_iter().next().map(link)),
             Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
-            Err(e) => Err(refused(format!("cannot look for interface {which}"))(e)),
+            Err(e) => Err(refused(format!("cannot look up interface {which}"))(e)),
         }
     }
 
@@ -187,7 +187,7 @@ impl Netlink {
     pub fn prepare(&self, setup: &InterfaceSetup, queue: u32) -> Result<KernelLink, Error> {
         let name = &setup.ifname;
         let Some(link) = self.link(name)? else {
-            return Err(Error::Failed(format!("interface {name} is gone before it was configured")));
+            return Err(Error::Failed(format!("interface {name} disappeared before it was configured")));
         };
 
         self.change(
@@ -197,7 +197,7 @@ impl Netlink {
                 .append_extra_attribute(LinkAttribute::TxQueueLen(queue))
                 .append_extra_attribute(LinkAttribute::IfAlias(VXMESH_IFALIAS.to_owned()))
                 .build(),
-            format!("cannot set MAC {} and MTU {} of {name}", setup.mac, setup.mtu),
+            format!("cannot set MAC {} and MTU {} on {name}", setup.mac, setup.mtu),
         )?;
 
         if let Some(size) = setup.gso_max_size {
@@ -243,7 +243,7 @@ impl Netlink {
     /// Sets IFF_NOARP, because all frames go to the switch.
     pub fn without_neighbours(&self, name: &str) -> Result<(), Error> {
         let quiet = LinkUnspec::new_with_name(name).arp(false).build();
-        self.change(quiet, format!("cannot switch off ARP on {name}"))
+        self.change(quiet, format!("cannot disable ARP on {name}"))
     }
 
     /// Keeps this host's IP stack off a VM's interface: no ARP, no IPv6, and no packets to the host's own addresses in
@@ -270,14 +270,14 @@ impl Netlink {
 
     pub fn set_mtu(&self, link: &KernelLink, mtu: u16) -> Result<(), Error> {
         let message = LinkUnspec::new_with_index(link.index).mtu(mtu.into()).build();
-        self.change(message, format!("cannot set MTU {mtu} of {}", link.name))
+        self.change(message, format!("cannot set MTU {mtu} on {}", link.name))
     }
 
     /// Sets how many frames an interface queues (`txqueuelen`).
     pub(crate) fn set_queue(&self, name: &str, frames: u32) -> Result<(), Error> {
         let length = LinkAttribute::TxQueueLen(frames);
         let message = LinkUnspec::new_with_name(name).append_extra_attribute(length).build();
-        self.change(message, format!("cannot set txqueuelen {frames} of {name}"))
+        self.change(message, format!("cannot set txqueuelen {frames} on {name}"))
     }
 
     /// Marks an interface of version 0.1 with the alias of later versions. An alias of the user stays.
@@ -291,12 +291,12 @@ impl Netlink {
     }
 
     pub fn set_up(&self, name: &str) -> Result<(), Error> {
-        self.change(LinkUnspec::new_with_name(name).up().build(), format!("cannot set {name} up"))
+        self.change(LinkUnspec::new_with_name(name).up().build(), format!("cannot bring {name} up"))
     }
 
     pub fn set_down(&self, link: &KernelLink) -> Result<(), Error> {
         let message = LinkUnspec::new_with_index(link.index).down().build();
-        self.change(message, format!("cannot set {} down", link.name))
+        self.change(message, format!("cannot bring {} down", link.name))
     }
 
     pub fn delete(&self, link: &KernelLink) -> Result<(), Error> {
@@ -321,15 +321,15 @@ impl Netlink {
         if address.addr().is_ipv6() {
             if !has_ipv6() {
                 return Err(Error::Failed(format!(
-                    "cannot give address {address} to {}, because this kernel has no IPv6: \
-                     boot without ipv6.disable=1, or choose a network with IPv4 only",
+                    "cannot assign address {address} to {}, because this kernel has no IPv6: boot without \
+                     ipv6.disable=1, or choose an IPv4-only network",
                     link.name
                 )));
             }
             // IFA_F_NODAD: IPAM keeps addresses unique, and duplicate address detection would only delay them.
             request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         }
-        self.wait(request.execute()).map_err(refused(format!("cannot give address {address} to {}", link.name)))
+        self.wait(request.execute()).map_err(refused(format!("cannot assign address {address} to {}", link.name)))
     }
 }
 

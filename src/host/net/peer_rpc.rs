@@ -242,7 +242,7 @@ impl RpcServerConnection {
             }
             let program = env!("CARGO_PKG_VERSION");
             self.respond(&RpcResponse::Refused(format!(
-                "the host that was asked runs vxmesh {program}, and does not know this request: upgrade it"
+                "the remote host runs vxmesh {program}, which does not support this request: upgrade it"
             )))
             .await?;
         }
@@ -300,7 +300,10 @@ async fn receive(stream: &mut TcpStream, session: &mut RpcSession) -> io::Result
 fn decode<T: DeserializeOwned>(message: &[u8]) -> io::Result<T> {
     match postcard::take_from_bytes(message) {
         Ok((message, [])) => Ok(message),
-        _ => Err(io::Error::new(ErrorKind::InvalidData, "the message is damaged, or of a later version of vxmesh")),
+        _ => Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "the message is corrupt, or comes from a newer version of vxmesh",
+        )),
     }
 }
 

@@ -38,8 +38,8 @@ pub fn affordable_workers(wanted: usize) -> usize {
     if workers < wanted {
         let limit = inherited_limit();
         tracing::warn!(
-            "one worker runs instead of {wanted}, since the daemon may have {limit} files open: \
-             raise LimitNOFILE of its unit, or its `ulimit -n`"
+            "running one worker instead of {wanted}, because the daemon is limited to {limit} open files: raise \
+             `ulimit -n`, or LimitNOFILE in its systemd unit"
         );
     }
     workers
@@ -57,8 +57,8 @@ pub fn check_room(newest: &impl AsRawFd) -> Result<(), Error> {
     match u64::try_from(newest.as_raw_fd()).unwrap_or(0) + RESERVED_FDS < limit {
         true => Ok(()),
         false => Err(Error::Failed(format!(
-            "the daemon may have {limit} files open, which are too few for its containers: \
-             raise LimitNOFILE of its unit, or its `ulimit -n`"
+            "the daemon is limited to {limit} open files, which is too few for its containers: raise `ulimit -n`, or \
+             LimitNOFILE in its systemd unit"
         ))),
     }
 }

@@ -117,13 +117,13 @@ fn make_room(path: &Path) -> io::Result<()> {
     // `bind` reports what is wrong with the path.
     let Ok(file) = fs::symlink_metadata(path) else { return Ok(()) };
     if !file.file_type().is_socket() {
-        return Err(io::Error::new(ErrorKind::AlreadyExists, "a file is there that is no socket"));
+        return Err(io::Error::new(ErrorKind::AlreadyExists, "the path exists and is not a socket"));
     }
     match probe(path) {
         Err(e) if e.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
         Err(e) if e.raw_os_error() != Some(libc::EPROTOTYPE) => Err(e),
-        _ => Err(io::Error::new(ErrorKind::AddrInUse, "another process listens there")),
+        _ => Err(io::Error::new(ErrorKind::AddrInUse, "another process is listening on it")),
     }
 }
 

@@ -15,7 +15,7 @@ pub(crate) fn look_up_without_modules() {
         // exists yet, so none looks up names meanwhile.
         let status = unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
         if status != 0 {
-            eprintln!("vxmesh: warning: {database:?} may be looked up by modules of another glibc");
+            eprintln!("vxmesh: warning: {database:?} lookups may load modules from a different glibc version");
         }
     }
 }

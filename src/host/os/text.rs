@@ -16,7 +16,7 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
     std::str::from_utf8(bytes).map(Cow::from).map_err(|error| {
         let before = &bytes[..error.valid_up_to()];
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-        format!("line {line} is not UTF-8: save the file with the encoding UTF-8")
+        format!("line {line} is not valid UTF-8: save the file as UTF-8")
     })
 }
 
@@ -25,7 +25,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, String>
     let units: Vec<u16> = bytes.as_chunks().0.iter().map(|pair| unit(*pair)).collect();
     String::from_utf16(&units)
         .map(Cow::from)
-        .map_err(|_| "the text is not UTF-16: save the file with the encoding UTF-8".to_owned())
+        .map_err(|_| "the text is not valid UTF-16: save the file as UTF-8".to_owned())
 }
 
 #[cfg(test)]
@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn other_encodings_are_named_with_the_line() {
         let latin1 = b"# one\n# \xf6\n";
-        assert!(decode(latin1).unwrap_err().starts_with("line 2 is not UTF-8"));
+        assert!(decode(latin1).unwrap_err().starts_with("line 2 is not valid UTF-8"));
         assert!(decode(b"\xff\xfe\0\xd8a\0").unwrap_err().contains("save the file"));
     }
 }

@@ -34,7 +34,7 @@ impl PodmanNamespaces {
 
         match opened {
             Some(Ok(namespaces)) => Ok(Some(namespaces)),
-            Some(Err(e)) => Err(failed("cannot open the namespaces of Podman")(e)),
+            Some(Err(e)) => Err(failed("cannot open Podman's namespaces")(e)),
             // There was no PID, so Podman has not started the shell.
             None => Err(unshare_error(&output.stderr)),
         }
@@ -51,11 +51,11 @@ impl PodmanNamespaces {
     pub(crate) fn restart_inside(self) -> Error {
         let program = match self.enter().and_then(|()| std::env::current_exe()) {
             Ok(program) => program,
-            Err(e) => return failed("cannot enter the user namespace of Podman")(e),
+            Err(e) => return failed("cannot enter Podman's user namespace")(e),
         };
         // Without execve(2), /proc/self of a process that is not dumpable would belong to the host's root.
         let error = Command::new(&program).args(std::env::args_os().skip(1)).exec();
-        failed(format!("cannot run {} in the user namespace of Podman", program.display()))(error)
+        failed(format!("cannot run {} in Podman's user namespace", program.display()))(error)
     }
 
     fn enter(&self) -> io::Result<()> {
@@ -88,5 +88,5 @@ fn read_shell_pid(podman: &mut Child) -> Option<u32> {
 fn unshare_error(stderr: &[u8]) -> Error {
     let stderr = String::from_utf8_lossy(stderr);
     let why = stderr.trim().lines().last().unwrap_or("no error message");
-    Error::Failed(format!("Podman does not work without root: `podman unshare` says: {why}"))
+    Error::Failed(format!("rootless Podman is not working: `podman unshare` says: {why}"))
 }

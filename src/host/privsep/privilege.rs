@@ -18,7 +18,7 @@ const CAP_SYS_ADMIN: u32 = 21;
 const TUN_DEVICE: &str = "/dev/net/tun";
 
 /// All that Docker withholds, so that the user need not find one lack after the other.
-pub(crate) const CONTAINER_ADVICE: &str = "in a container, start that with --device /dev/net/tun --security-opt \
+pub(crate) const CONTAINER_ADVICE: &str = "if this is a container, start it with --device /dev/net/tun --security-opt \
     seccomp=unconfined --security-opt apparmor=unconfined --security-opt systempaths=unconfined";
 
 /// Gives this process, which must have a single thread, a new user namespace. The user and the group have these ids
@@ -51,14 +51,14 @@ pub(crate) fn check_tun() -> anyhow::Result<()> {
     let Err(e) = File::options().read(true).write(true).open(TUN_DEVICE) else { return Ok(()) };
     match e.kind() {
         io::ErrorKind::PermissionDenied if geteuid().is_root() => {
-            bail!("cannot open {TUN_DEVICE} ({e}): allow this service the device 10:200, or {CONTAINER_ADVICE}")
+            bail!("cannot open {TUN_DEVICE} ({e}): give this service access to device 10:200, or {CONTAINER_ADVICE}")
         }
         io::ErrorKind::PermissionDenied => bail!(
-            "this user may not open {TUN_DEVICE}: run this as root, or allow everyone to use the device with \
+            "this user is not allowed to open {TUN_DEVICE}: run this as root, or allow everyone to use the device with \
              \"chmod 0666 {TUN_DEVICE}\""
         ),
         _ => bail!(
-            "the TUN driver is missing: {TUN_DEVICE} does not open ({e}); load it with \"modprobe tun\", or \
+            "the TUN driver is missing: cannot open {TUN_DEVICE} ({e}); load it with \"modprobe tun\", or \
              {CONTAINER_ADVICE}"
         ),
     }

@@ -49,14 +49,14 @@ pub(crate) fn open_or_explain(binding: ListenSocket, names_holder: bool) -> Resu
 fn reason(binding: ListenSocket, e: &io::Error, holder: Option<&PortHolder>) -> String {
     match e.kind() {
         ErrorKind::AddrInUse => match holder {
-            Some(PortHolder { name, pid }) => format!("{name} (process {pid}) has it"),
-            None if binding.udp => "another program or a vxlan device has it".to_owned(),
-            None => "another program has it".to_owned(),
+            Some(PortHolder { name, pid }) => format!("it is in use by {name} (process {pid})"),
+            None if binding.udp => "it is in use by another program or a vxlan device".to_owned(),
+            None => "it is in use by another program".to_owned(),
         },
         ErrorKind::PermissionDenied if binding.at.port() < 1024 => {
-            "ports below 1024 need root or CAP_NET_BIND_SERVICE: publish it only at the address of a host with root, \
-             as in `--publish SERVER:443:80`, publish a higher one, or lower the sysctl \
-             net.ipv4.ip_unprivileged_port_start"
+            "ports below 1024 need root or CAP_NET_BIND_SERVICE: use a higher port, lower the sysctl \
+             net.ipv4.ip_unprivileged_port_start, or publish only on a host where vxmesh runs as root \
+             (`--publish SERVER:443:80`)"
                 .to_owned()
         }
         _ => e.to_string(),
@@ -162,8 +162,8 @@ mod tests {
             let held = listen(ListenSocket { at: any.parse().unwrap(), udp }).unwrap();
             let at = held.local_addr().unwrap().as_socket().unwrap();
             let problem = open(ListenSocket { at, udp }, true).unwrap_err();
-            let own = format!("(process {}) has it", std::process::id());
-            assert!(problem.contains(&own), "{problem}");
+            let own = format!("(process {})", std::process::id());
+            assert!(problem.starts_with("it is in use by ") && problem.contains(&own), "{problem}");
         }
     }
 

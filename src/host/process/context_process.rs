@@ -121,7 +121,10 @@ impl ContextProcess {
         }
         match self.pid.map(|pid| kill(pid, Signal::SIGKILL)) {
             Some(Ok(())) => Ok(None),
-            _ => Err(io::Error::new(ErrorKind::AddrInUse, "`vxmesh hold --listener` of an earlier version has it")),
+            _ => Err(io::Error::new(
+                ErrorKind::AddrInUse,
+                "it is in use by `vxmesh hold --listener` from an older version",
+            )),
         }
     }
 
@@ -172,7 +175,7 @@ fn connect_to_process(data_dir: &Path) -> io::Result<Socket> {
     connect_socket(&line, &path)?;
 
     if !is_own_or_root(&line)? || !socket_file::is_peer_bound_as(&line, CONTEXT_CONTROL_SOCKET)? {
-        return Err(io::Error::other(format!("another program listens at {}", path.display())));
+        return Err(io::Error::other(format!("another program is listening on {}", path.display())));
     }
     Ok(line)
 }
@@ -284,6 +287,6 @@ mod tests {
         std::fs::rename(dir.path().join("edge.sock"), dir.path().join(CONTEXT_CONTROL_SOCKET)).unwrap();
 
         let refusal = ContextProcess::find(dir.path()).unwrap_err().to_string();
-        assert!(refusal.starts_with("another program listens at"), "{refusal}");
+        assert!(refusal.starts_with("another program is listening on"), "{refusal}");
     }
 }

@@ -23,7 +23,7 @@ const PROBE_SENDER_MAC: Mac = Mac([2, 0, 0, 0, 0, 2]);
 pub(crate) fn probe() -> BigTcpFamilies {
     let probed = Namespace::new().and_then(|namespace| namespace.run_io(probe_here));
     probed.unwrap_or_else(|e| {
-        let why = format!("cannot make a namespace with a TAP for the probe: {e}");
+        let why = format!("cannot create a namespace with a TAP for the probe: {e}");
         KernelFeature::BigTcpIpv4.record_missing(&why);
         KernelFeature::BigTcpIpv6.record_missing(&why);
         BigTcpFamilies::default()

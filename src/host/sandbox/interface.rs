@@ -69,7 +69,7 @@ pub(crate) fn reopen(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u1
         // The AF_PACKET socket on a VM's TAP receives nothing while the link is down, and would fail at each start.
         if attachment.kind == TapKind::Machine && !link.up {
             return Err(Error::Failed(format!(
-                "interface {0} is down: set it up with `ip link set {0} up`",
+                "interface {0} is down: bring it up with `ip link set {0} up`",
                 link.name
             )));
         }
@@ -79,7 +79,7 @@ pub(crate) fn reopen(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u1
         if attachment.kind == TapKind::Threaded
             && let Err(e) = request_threaded_napi(&link.name)
         {
-            reason = Some(format!("the container receives slowly, and the kernel has no thread for that: {e}"));
+            reason = Some(format!("the container's receive path is slow, and threaded NAPI cannot be enabled: {e}"));
         }
         Ok(OpenedTap { tap, index: Some(link.index), reason }.for_guest(attachment, endpoint))
     })
@@ -230,7 +230,7 @@ pub(crate) fn clear_left_behind(netlink: &Netlink, ifname: &str) -> Result<(), E
         return Err(interface_exists(ifname).into());
     }
     let (tap, _) = reopen_tap(ifname, TapKind::Plain).map_err(|e| Error::conflict(e.to_string()))?;
-    tap.persist(false).map_err(failed(format!("cannot delete the earlier interface {ifname}")))
+    tap.persist(false).map_err(failed(format!("cannot delete the previous interface {ifname}")))
 }
 
 /// Whether an AF_PACKET socket is bound to the interface, as a daemon's is to a VM's TAP. Looks in the calling thread's

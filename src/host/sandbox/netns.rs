@@ -161,7 +161,7 @@ impl Namespace {
     }
 
     pub fn try_clone(&self) -> Result<Namespace, Error> {
-        let file = self.file.try_clone().map_err(failed("cannot open a network namespace again"))?;
+        let file = self.file.try_clone().map_err(failed("cannot reopen a network namespace"))?;
         Ok(Namespace { file, id: self.id })
     }
 
@@ -203,7 +203,7 @@ impl Namespace {
                 Ok(())
             });
             let thread = spawned.map_err(failed("cannot start a thread"))?;
-            thread.join().map_err(|_panic| Error::Failed("the work in the network namespace panicked".to_owned()))?
+            thread.join().map_err(|_panic| Error::Failed("a task in the network namespace panicked".to_owned()))?
         })
     }
 
@@ -229,7 +229,7 @@ pub fn path(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
         Sandbox::Pid(pid) => Ok(Some(format!("/proc/{pid}/ns/net").into())),
         Sandbox::Netns(name) if name.starts_with('/') => Ok(Some(name.into())),
         Sandbox::Netns(name) if name.is_empty() || name.contains('/') || name.starts_with('.') => Err(Error::invalid(
-            format!("{name:?} is no namespace's name: give one under /run/netns, or an absolute path"),
+            format!("{name:?} is not a valid namespace name: use a name under /run/netns, or an absolute path"),
         )),
         Sandbox::Netns(name) if *IS_VAR_RUN_A_LINK_TO_RUN => Ok(Some(Path::new("/run/netns").join(name))),
         Sandbox::Netns(name) => {
@@ -281,7 +281,7 @@ pub fn find(sandbox: &Sandbox, wanted: NamespaceId) -> Result<Option<Namespace>,
         return held.try_clone().map(Some);
     }
 
-    let processes = of_processes().map_err(failed("cannot look for a network namespace"))?;
+    let processes = of_processes().map_err(failed("cannot search for a network namespace"))?;
     for (_, path) in processes.into_iter().filter(|(id, _)| *id == wanted) {
         if let Some(found) = open_at(&path)?.filter(|n| n.id == wanted) {
             return Ok(Some(found));
@@ -332,7 +332,7 @@ pub(crate) fn is_nsfs(file: &impl AsFd) -> bool {
 
 fn no_namespace(path: &Path) -> Error {
     Error::invalid(format!(
-        "{} is no network namespace: give a name under /run/netns, or a path such as /proc/PID/ns/net",
+        "{} is not a network namespace: use a name under /run/netns, or a path such as /proc/PID/ns/net",
         path.display()
     ))
 }
@@ -340,7 +340,7 @@ fn no_namespace(path: &Path) -> Error {
 fn unopened(path: &Path, e: io::Error) -> Error {
     match is_nowhere(&e) {
         true => Refusal::NotFound(format!(
-            "there is no network namespace {}: see `ip netns list`, or whether the process has ended",
+            "there is no network namespace {}: check `ip netns list`, or whether the process has exited",
             path.display()
         ))
         .into(),
@@ -358,7 +358,7 @@ mod tests {
         assert_eq!(own.id(), id_at(Path::new("/proc/self/ns/net")).unwrap());
         for wrong in ["/proc/self/ns/mnt", "/etc/passwd", "/dev/null", "/proc/self/ns"] {
             let message = Namespace::open(Path::new(wrong)).unwrap_err().to_string();
-            assert!(message.contains("is no network namespace"), "{message}");
+            assert!(message.contains("is not a network namespace"), "{message}");
         }
         let message = Namespace::open(Path::new("/run/netns/none")).unwrap_err().to_string();
         assert!(message.contains("there is no network namespace"), "{message}");

@@ -95,8 +95,8 @@ impl NetnsPaths {
             return None;
         }
         Some(format!(
-            "the daemon cannot see {}: start the daemon where it sees the host's {directory}, or detach the \
-             endpoint if its container is gone",
+            "the daemon cannot see {}: start the daemon with access to the host's {directory}, or detach the endpoint \
+             if its container is gone",
             path.display()
         ))
     }
@@ -110,7 +110,10 @@ fn leads_to(path: &Path, namespace: NamespaceId) -> bool {
 fn read_or_warn(path: &Path) -> Vec<u8> {
     fs::read(path).unwrap_or_else(|e| {
         if e.kind() != io::ErrorKind::NotFound {
-            tracing::warn!("cannot read {}, so a hidden namespace may count as deleted: {e}", path.display());
+            tracing::warn!(
+                "cannot read {}, so the daemon may treat inaccessible namespaces as deleted: {e}",
+                path.display()
+            );
         }
         Vec::new()
     })

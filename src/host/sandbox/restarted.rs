@@ -27,7 +27,7 @@ pub fn cgroup_of(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
         Sandbox::Netns(_) => return Ok(None),
         Sandbox::Tap(name) => {
             return Err(Error::invalid(format!(
-                "TAP {name} stays when its virtual machine ends: it cannot follow the machine"
+                "TAP {name} persists when its virtual machine restarts, so restarts do not need to be followed"
             )));
         }
     };
@@ -38,7 +38,7 @@ pub fn cgroup_of(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
         return Ok(Some(directory));
     }
     Err(Error::invalid(format!(
-        "process {pid} has no cgroup of its container, so its next start cannot be seen: name the namespace with \
+        "process {pid} is not in a container cgroup, so its restart cannot be detected: specify the namespace with \
          --netns"
     )))
 }

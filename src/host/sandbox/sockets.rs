@@ -104,7 +104,7 @@ fn tables(protocol: Protocol) -> Result<Vec<BufReader<File>>, Error> {
 
 fn namespace(place: &Attachment) -> Result<Namespace, Error> {
     let found = netns::find(&place.sandbox, place.namespace)?;
-    found.ok_or_else(|| Error::Failed("its sandbox is gone".to_owned()))
+    found.ok_or_else(|| Error::Failed("its network namespace is gone".to_owned()))
 }
 
 fn rows(table: impl BufRead) -> impl Iterator<Item = ProcSocket> {

@@ -44,7 +44,7 @@ pub(crate) fn allocate(file: &File, offset: u64, length: u64, data_dir: &Path) -
 
     let metadata = file.metadata()?;
     if !metadata.is_file() || metadata.dev() != data_dir.metadata()?.dev() {
-        return Err(refusal("allocates blocks only for files on the disk of the data directory"));
+        return Err(refusal("only allocates blocks for files on the same disk as the data directory"));
     }
 
     let _allocating = ALLOCATING.lock().unwrap_or_else(PoisonError::into_inner);

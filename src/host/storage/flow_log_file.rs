@@ -35,6 +35,6 @@ fn check_own(path: &Path) -> io::Result<()> {
     }
     match FLOW_LOG_PREFIX.starts_with(&beginning) {
         true => Ok(()),
-        false => Err(io::Error::other(format!("vxmesh has not made {}", path.display()))),
+        false => Err(io::Error::other(format!("{} was not created by vxmesh", path.display()))),
     }
 }

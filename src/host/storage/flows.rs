@@ -39,7 +39,9 @@ pub(crate) fn read(dir: &Path) -> Vec<u8> {
 pub(crate) fn restore_connections(dataplane: &Dataplane, dir: &Path) -> BTreeSet<Id> {
     let (endpoints, is_whole) = dataplane.restore_connections(&read_file(dir, CONNECTIONS_FILE));
     if !is_whole {
-        tracing::warn!("cannot read all connections that the previous daemon saved: policy will reset some of them");
+        tracing::warn!(
+            "cannot restore all of the previous daemon's connections: containers with rules may see connection resets"
+        );
     }
     endpoints.into_iter().map(Id).into_set()
 }

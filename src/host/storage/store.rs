@@ -112,7 +112,7 @@ impl Store {
     /// they are missing. Also detects whether the database has lost its last commit, as it can after a power cut.
     pub fn open(dir: &Path) -> Result<Store, Error> {
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_path::resolve(dir));
-        created.map_err(failed(format!("cannot make the data directory {}", dir.display())))?;
+        created.map_err(failed(format!("cannot create the data directory {}", dir.display())))?;
         let (lock, was_used) = lock(dir)?;
 
         let path = dir.join(STATE_FILE);
@@ -378,11 +378,10 @@ impl StoreTransaction<'_> {
 fn unknown_format(dir: &Path, reader: Option<String>) -> Error {
     let reader = match reader {
         Some(version) => format!("vxmesh {version} or later"),
-        None => "the version that has written it".to_owned(),
+        None => "the version that wrote it".to_owned(),
     };
     Error::Setup(format!(
-        "vxmesh {} cannot read the state in {}: start {reader}, or move the whole directory away to start as a new \
-         host",
+        "vxmesh {} cannot read the state in {}: run {reader}, or move the whole directory aside to start as a new host",
         env!("CARGO_PKG_VERSION"),
         dir.display()
     ))
@@ -396,8 +395,8 @@ const REDB_CACHE_SIZE: usize = 4 << 20;
 fn open_at_start(dir: &Path, path: &Path, was_used: bool) -> Result<Database, Error> {
     if was_used && size_of_file(path)?.unwrap_or(0) == 0 {
         return Err(Error::Setup(format!(
-            "the state in {} is missing or empty, but a daemon has used {} before: \
-             put a copy from a backup in its place, or move the whole directory away to start as a new host",
+            "the state in {} is missing or empty, but a daemon has used {} before: restore the state from a backup, or \
+             move the whole directory aside to start as a new host",
             path.display(),
             dir.display()
         )));
@@ -407,8 +406,8 @@ fn open_at_start(dir: &Path, path: &Path, was_used: bool) -> Result<Database, Er
         // The kernel's error numbers are about the disk, not about what the file contains.
         DatabaseError::Storage(StorageError::Io(e)) if e.raw_os_error().is_some() => write_error(e),
         why => Error::Setup(format!(
-            "the state in {} cannot be read ({why}): put a copy from a backup in its place, or move the whole \
-             directory away to start as a new host",
+            "the state in {} cannot be read ({why}): restore it from a backup, or move the whole directory aside to \
+             start as a new host",
             path.display()
         )),
     })
@@ -422,13 +421,13 @@ fn open(path: &Path) -> Result<Database, DatabaseError> {
         let file = open_private(&path).map_err(StorageError::Io)?;
         let mut builder = Database::builder();
         builder.set_cache_size(REDB_CACHE_SIZE);
-        builder.set_repair_callback(|_| tracing::debug!("the state was not closed in good order: checking it"));
+        builder.set_repair_callback(|_| tracing::debug!("the state was not closed cleanly: checking it"));
         let mut database = match helper::client() {
             Some(_) => builder.create_with_backend(ReserveBackend(file))?,
             None => builder.create_file(file)?,
         };
         if !database.check_integrity()? {
-            tracing::warn!("the state was damaged: going on from its last whole change");
+            tracing::warn!("the state was damaged: continuing from the last complete change");
         }
         Ok(database)
     });
@@ -451,14 +450,14 @@ fn open_private(path: &Path) -> io::Result<File> {
 
 fn read_error(why: impl std::fmt::Display) -> Error {
     Error::Setup(format!(
-        "the stored state cannot be read ({why}): put a copy from a backup in its place, or move the whole data \
-         directory away to start as a new host"
+        "the stored state cannot be read ({why}): restore it from a backup, or move the whole data directory aside to \
+         start as a new host"
     ))
 }
 
 fn write_error(why: impl std::fmt::Display) -> Error {
     Error::Failed(format!(
-        "the state cannot be written to the data directory ({why}): see whether the disk is full or read-only"
+        "the state cannot be written to the data directory ({why}): check whether the disk is full or read-only"
     ))
 }
 
@@ -517,7 +516,8 @@ pub(crate) fn acquire_lock(file: &mut File, dir: &Path) -> Result<(), Error> {
             // An unreadable pid makes the sentence poorer, not wrong.
             let _ = file.read_to_string(&mut pid);
             Err(Error::conflict(format!(
-                "the data directory {} is in use by the daemon with process id {}: stop it, or give another --data-dir",
+                "the data directory {} is in use by the daemon with process id {}: stop it, or use a different \
+                 --data-dir",
                 dir.display(),
                 pid.trim()
             )))
@@ -576,7 +576,7 @@ mod tests {
         store.commit(|c| c.raise_format(FORMAT_WITH_EXTENSIONS + 1, "7.5")).unwrap();
         drop(store);
         let message = Store::open(dir.path()).unwrap_err().to_string();
-        assert!(message.contains("start vxmesh 7.5 or later, or move"), "{message}");
+        assert!(message.contains("run vxmesh 7.5 or later, or move"), "{message}");
     }
 
     #[test]

@@ -106,7 +106,7 @@ impl fmt::Display for BenchLaneKind {
             BenchLaneKind::VxmeshCrowded => "vxmesh, 1,000 containers",
             BenchLaneKind::Bridge => "kernel bridge",
             BenchLaneKind::VxmeshLocal => "vxmesh, one host",
-            BenchLaneKind::VxmeshShared => "vxmesh, beside another tenant",
+            BenchLaneKind::VxmeshShared => "vxmesh, with another tenant",
             BenchLaneKind::VxmeshCutOff => "vxmesh, upstream DNS down",
             BenchLaneKind::VxmeshIdle => "vxmesh, idle",
             BenchLaneKind::VxmeshRun => "vxmesh run",
@@ -117,7 +117,7 @@ impl fmt::Display for BenchLaneKind {
             BenchLaneKind::Haproxy => "haproxy",
             BenchLaneKind::HaproxySplicing => "haproxy, splicing",
             BenchLaneKind::VxmeshPublished => "vxmesh, published port",
-            BenchLaneKind::VxmeshPublishedAfar => "vxmesh, port of another host",
+            BenchLaneKind::VxmeshPublishedAfar => "vxmesh, port on another host",
             BenchLaneKind::VxmeshEncrypted => "vxmesh, encrypted",
             BenchLaneKind::VxmeshRelayed => "vxmesh, through a relay",
             BenchLaneKind::Wireguard => "kernel WireGuard",
@@ -125,7 +125,7 @@ impl fmt::Display for BenchLaneKind {
             BenchLaneKind::Gotatun => "GotaTun",
             BenchLaneKind::Nebula => "Nebula",
             BenchLaneKind::Baseline => "baseline",
-            BenchLaneKind::VxmeshWeighted => "vxmesh, with its unit's weight",
+            BenchLaneKind::VxmeshWeighted => "vxmesh, with systemd CPUWeight",
         })
     }
 }

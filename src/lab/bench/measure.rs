@@ -195,7 +195,7 @@ impl LoadMeter {
         range.finish()?;
 
         if search.best() == 0.0 {
-            return Err(io::Error::other("no rate passes with less than 1 % loss"));
+            return Err(io::Error::other("every tested rate had 1 % loss or more"));
         }
         self.rate = search.best() * RATE_SEARCH_RESTART_FACTOR;
         Ok(search.best())

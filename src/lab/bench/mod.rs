@@ -91,7 +91,7 @@ pub fn run(options: &BenchOptions) -> anyhow::Result<BenchReport> {
     });
     let mut report = BenchReport::new(options);
     if standing == LabPrivilege::UserNamespace {
-        report.remarks.push("not root: the lab is in a user namespace of its own".into());
+        report.remarks.push("not running as root: the lab uses its own user namespace".into());
     }
     let result = perform(options, &guard, progress, &mut report);
     progress.clear();
@@ -170,7 +170,7 @@ fn build(
             Ok(lane) => drop(lanes.insert((kind, wire), lane)),
             Err(e) if is_unsupported(&e) => report
                 .remarks
-                .push(format!("\"{kind}\" ({wire}) is left out, since this machine cannot do it: {}", e.root_cause())),
+                .push(format!("skipping \"{kind}\" ({wire}), which this machine cannot run: {}", e.root_cause())),
             Err(e) => return Err(e),
         }
     }

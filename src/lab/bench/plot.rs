@@ -91,7 +91,7 @@ fn height_of(row: &BenchRowResult) -> f64 {
 
 fn heading(out: &mut String, report: &BenchReport) {
     let machine = &report.machine;
-    let title = format!("vxmesh {} beside the kernel: ratios, more is better", report.version);
+    let title = format!("vxmesh {} relative to the kernel: higher is better", report.version);
     let place = format!(
         "{}, {} cores, Linux {}, {}, {} build, {} rounds of {} s",
         machine.cpu, machine.cores, machine.kernel, report.date, report.build, report.rounds, report.seconds
@@ -102,8 +102,7 @@ fn heading(out: &mut String, report: &BenchReport) {
         escaped(&title)
     );
     text(out, (PLOT_MARGIN, 46.0), "start", "#666666", &place);
-    let legend =
-        "bar: median of the rounds; thin line: from the lowest to the highest; red mark: floor, green mark: goal";
+    let legend = "bar: median of the rounds; thin line: lowest to highest round; red mark: floor, green mark: goal";
     text(out, (PLOT_MARGIN, 62.0), "start", "#666666", legend);
     if is_unoptimized() {
         text(out, (PLOT_MARGIN, 78.0), "start", "#1a1a1a", UNOPTIMIZED_NOTE);

@@ -261,36 +261,36 @@ const MULTICAST_ATTACK: Attack = Attack::Multicast { sockets: 6000, rate: 1000 }
 /// Everything that can be measured.
 pub static BENCH_ROWS: &[BenchRow] = &[
     BenchRow::new("tcp-1", "TCP, 1 stream", ONE_STREAM).ratio(0.65, 1.0),
-    BenchRow::new("tcp-1-cpu", "CPU time for TCP, 1 stream; less is better", BenchLoad::BulkCpu).on(&[Vxlan, Vxmesh]),
-    BenchRow::new("100mbit-cpu", "CPU to receive a steady 100 Mbit/s; less is better", BenchLoad::SteadyStreamCpu)
+    BenchRow::new("tcp-1-cpu", "CPU time for TCP, 1 stream; lower is better", BenchLoad::BulkCpu).on(&[Vxlan, Vxmesh]),
+    BenchRow::new("100mbit-cpu", "CPU to receive a steady 100 Mbit/s; lower is better", BenchLoad::SteadyStreamCpu)
         .on(&[Vxmesh]),
-    BenchRow::new("tcp-1-window", "TCP, 1 stream, a window of 256 KiB", SMALL_WINDOW).on(&[Vxlan, Vxmesh]),
+    BenchRow::new("tcp-1-window", "TCP, 1 stream, 256 KiB window", SMALL_WINDOW).on(&[Vxlan, Vxmesh]),
     BenchRow::new("tcp-4", "TCP, 4 streams", FOUR_STREAMS).ratio(0.42, 0.6),
-    BenchRow::new("tcp-4-threads", "TCP, 4 streams, a thread for each", FOUR_THREADS),
-    BenchRow::new("tcp-1-segmenting", "TCP, 1 stream, underlay segments", ONE_STREAM).segmenting().ratio(0.9, 1.3),
-    BenchRow::new("tcp-4-segmenting", "TCP, 4 streams, underlay segments", FOUR_STREAMS).segmenting(),
+    BenchRow::new("tcp-4-threads", "TCP, 4 streams, one thread each", FOUR_THREADS),
+    BenchRow::new("tcp-1-segmenting", "TCP, 1 stream, segmented underlay", ONE_STREAM).segmenting().ratio(0.9, 1.3),
+    BenchRow::new("tcp-4-segmenting", "TCP, 4 streams, segmented underlay", FOUR_STREAMS).segmenting(),
     BenchRow::new("udp-64", "UDP, 64 bytes, one flow", SMALL_DATAGRAMS).ratio(2.5, 4.0),
-    BenchRow::new("udp-64-segmenting", "UDP, 64 bytes, one flow, underlay segments", SMALL_DATAGRAMS).segmenting(),
+    BenchRow::new("udp-64-segmenting", "UDP, 64 bytes, one flow, segmented underlay", SMALL_DATAGRAMS).segmenting(),
     BenchRow::new("udp-mixed", "UDP, 16 flows of mixed sizes to two peers", MIXED_DATAGRAMS).ratio(1.5, 3.0),
     BenchRow::new("udp-mtu", "UDP, MTU-size, one flow", MTU_DATAGRAMS),
-    BenchRow::new("udp-mtu-segmenting", "UDP, MTU-size, one flow, underlay segments", MTU_DATAGRAMS).segmenting(),
+    BenchRow::new("udp-mtu-segmenting", "UDP, MTU-size, one flow, segmented underlay", MTU_DATAGRAMS).segmenting(),
     BenchRow::new("udp-gso", "UDP, application with UDP_SEGMENT", GSO_DATAGRAMS).ratio(0.65, 1.0),
-    BenchRow::new("udp-gso-segmenting", "UDP, application with UDP_SEGMENT, underlay segments", GSO_DATAGRAMS)
+    BenchRow::new("udp-gso-segmenting", "UDP, application with UDP_SEGMENT, segmented underlay", GSO_DATAGRAMS)
         .segmenting(),
     BenchRow::new("udp-gso-gro", "UDP, applications with UDP_SEGMENT and UDP_GRO", GSO_GRO_DATAGRAMS),
-    BenchRow::new("local-tcp-1", "TCP, 1 stream, two containers of one host", ONE_STREAM)
+    BenchRow::new("local-tcp-1", "TCP, 1 stream, containers on the same host", ONE_STREAM)
         .on(LOCAL_LANES)
         .ratio(1.0, 1.3),
-    BenchRow::new("local-udp-64", "UDP, 64 bytes, two containers of one host", SMALL_DATAGRAMS)
+    BenchRow::new("local-udp-64", "UDP, 64 bytes, containers on the same host", SMALL_DATAGRAMS)
         .on(LOCAL_LANES)
         .ratio(1.0, 2.0),
     BenchRow::new("rr-tcp", "request/response, TCP, 1 byte", BenchLoad::EchoTcp).ratio(0.70, 0.9),
     BenchRow::new("rr-udp", "request/response, UDP, 1 byte", BenchLoad::EchoUdp).ratio(0.70, 0.9),
-    BenchRow::new("answers-64k", "request/response, TCP, answers of 64 KiB", BenchLoad::LongAnswers)
+    BenchRow::new("answers-64k", "request/response, TCP, 64 KiB responses", BenchLoad::LongAnswers)
         .on(&[Vxlan, Vxmesh]),
     BenchRow::new(
         "ping-under-load",
-        "ping beside the container's own TCP stream; less is better",
+        "ping during the container's own TCP transfer; lower is better",
         BenchLoad::LoadedPing,
     )
     .on(&[Vxlan, Vxmesh])
@@ -301,62 +301,59 @@ pub static BENCH_ROWS: &[BenchRow] = &[
         .at_most(10.0, 2.0),
     BenchRow::full_line(
         "uplink-share",
-        "one TCP stream beside a neighbour's 8, 20 Mbit/s",
+        "one TCP stream's share of 20 Mbit/s against a neighbour's 8 streams",
         Line20,
         LineLoad::EightStreams,
     )
     .at_least(40.0, 50.0),
-    BenchRow::busy_host("busy-ping", "ping beside busy loops; less is better", BusyLoad::Ping).at_most(1.0, 0.3),
-    BenchRow::busy_host("busy-tcp-1", "TCP, 1 stream, beside busy loops", BusyLoad::Stream).ratio(0.7, 1.0),
-    BenchRow::busy_host("busy-requests", "request/response, TCP, beside busy loops", BusyLoad::Requests)
-        .ratio(0.25, 0.5),
-    BenchRow::busy_host("busy-flood", "what a UDP flood leaves to the busy loops", BusyLoad::Flood).ratio(0.8, 1.0),
-    BenchRow::busy_host("busy-trickle", "what a UDP trickle leaves to them", BusyLoad::Trickle).ratio(0.8, 1.0),
-    BenchRow::new("workers-queued", "UDP, 64 bytes, the daemon alone with 30 filled queues", BenchLoad::Queued)
+    BenchRow::busy_host("busy-ping", "ping under CPU load; lower is better", BusyLoad::Ping).at_most(1.0, 0.3),
+    BenchRow::busy_host("busy-tcp-1", "TCP, 1 stream, under CPU load", BusyLoad::Stream).ratio(0.7, 1.0),
+    BenchRow::busy_host("busy-requests", "request/response, TCP, under CPU load", BusyLoad::Requests).ratio(0.25, 0.5),
+    BenchRow::busy_host("busy-flood", "CPU left for others during a UDP flood", BusyLoad::Flood).ratio(0.8, 1.0),
+    BenchRow::busy_host("busy-trickle", "CPU left during light UDP traffic", BusyLoad::Trickle).ratio(0.8, 1.0),
+    BenchRow::new("workers-queued", "UDP, 64 bytes, daemon only, with 30 full queues", BenchLoad::Queued)
         .on(WORKER_LANES)
         .ratio(1.4, 1.8),
-    BenchRow::new("workers-tcp-1", "TCP, 1 stream, two workers beside one", ONE_STREAM)
+    BenchRow::new("workers-tcp-1", "TCP, 1 stream, two workers vs. one", ONE_STREAM)
         .on(WORKER_AND_KERNEL_LANES)
         .ratio(0.9, 1.0),
-    BenchRow::new("workers-tcp-1-cpu", "CPU time for the same; less is better", BenchLoad::BulkCpu)
+    BenchRow::new("workers-tcp-1-cpu", "CPU time, 1 stream; lower is better", BenchLoad::BulkCpu)
         .on(WORKER_AND_KERNEL_LANES),
-    BenchRow::new("workers-rr-tcp", "request/response, TCP, two workers beside one", BenchLoad::EchoTcp)
+    BenchRow::new("workers-rr-tcp", "request/response, TCP, two workers vs. one", BenchLoad::EchoTcp)
         .on(WORKER_AND_KERNEL_LANES)
         .ratio(0.9, 1.0),
-    BenchRow::new("crowd", "request/response, UDP, 1,000 containers at once", BenchLoad::EchoCrowd)
+    BenchRow::new("crowd", "request/response, UDP, 1,000 concurrent containers", BenchLoad::EchoCrowd)
         .on(&[VxmeshCrowded]),
-    BenchRow::new("aes-tcp-1", "TCP, 1 stream, AES-256-GCM beside plaintext", ONE_STREAM)
-        .on(AES_LANES)
-        .ratio(0.60, 0.80),
-    BenchRow::new("aes-udp-64", "UDP, 64 bytes, AES-256-GCM beside plaintext", SMALL_DATAGRAMS)
+    BenchRow::new("aes-tcp-1", "TCP, 1 stream, AES-256-GCM vs. plaintext", ONE_STREAM).on(AES_LANES).ratio(0.60, 0.80),
+    BenchRow::new("aes-udp-64", "UDP, 64 bytes, AES-256-GCM vs. plaintext", SMALL_DATAGRAMS)
         .on(AES_LANES)
         .ratio(0.80, 1.0),
-    BenchRow::new("aes-rr-tcp", "request/response, TCP, AES-256-GCM beside plaintext", BenchLoad::EchoTcp)
+    BenchRow::new("aes-rr-tcp", "request/response, TCP, AES-256-GCM vs. plaintext", BenchLoad::EchoTcp)
         .on(AES_LANES)
         .ratio(0.85, 1.0),
-    BenchRow::new("chacha-tcp-1", "TCP, 1 stream, ChaCha20-Poly1305 beside plaintext", ONE_STREAM)
+    BenchRow::new("chacha-tcp-1", "TCP, 1 stream, ChaCha20-Poly1305 vs. plaintext", ONE_STREAM)
         .on(CHACHA_LANES)
         .ratio(0.40, 0.60),
-    BenchRow::new("chacha-udp-64", "UDP, 64 bytes, ChaCha20-Poly1305 beside plaintext", SMALL_DATAGRAMS)
+    BenchRow::new("chacha-udp-64", "UDP, 64 bytes, ChaCha20-Poly1305 vs. plaintext", SMALL_DATAGRAMS)
         .on(CHACHA_LANES)
         .ratio(0.80, 1.0),
-    BenchRow::new("chacha-rr-tcp", "request/response, TCP, ChaCha20-Poly1305 beside plaintext", BenchLoad::EchoTcp)
+    BenchRow::new("chacha-rr-tcp", "request/response, TCP, ChaCha20-Poly1305 vs. plaintext", BenchLoad::EchoTcp)
         .on(CHACHA_LANES)
         .ratio(0.85, 1.0),
-    BenchRow::new("encrypted-tcp-1", "TCP, 1 stream, beside other encrypted tunnels", ONE_STREAM).on(VPN_LANES),
-    BenchRow::new("encrypted-tcp-1-cpu", "CPU time for the same; less is better", BenchLoad::BulkCpu).on(VPN_LANES),
-    BenchRow::new("encrypted-requests", "request/response, TCP, beside other encrypted tunnels", BenchLoad::EchoTcp)
+    BenchRow::new("encrypted-tcp-1", "TCP, 1 stream, vs. other encrypted tunnels", ONE_STREAM).on(VPN_LANES),
+    BenchRow::new("encrypted-tcp-1-cpu", "CPU time, 1 stream; lower is better", BenchLoad::BulkCpu).on(VPN_LANES),
+    BenchRow::new("encrypted-requests", "request/response, TCP, vs. other encrypted tunnels", BenchLoad::EchoTcp)
         .on(VPN_LANES),
     BenchRow::new(
         "encrypted-100mbit-cpu",
-        "CPU to receive 100 Mbit/s, beside other tunnels; less is better",
+        "CPU to receive 100 Mbit/s vs. other tunnels; lower is better",
         BenchLoad::SteadyStreamCpu,
     )
     .on(USERSPACE_VPN_LANES),
-    BenchRow::new("relay-tcp-1", "TCP, 1 stream, through a relay beside direct and encrypted", ONE_STREAM)
+    BenchRow::new("relay-tcp-1", "TCP, 1 stream, encrypted, relayed vs. direct", ONE_STREAM)
         .on(&[VxmeshEncrypted, VxmeshRelayed])
         .ratio(0.40, 0.50),
-    BenchRow::new("vip-tcp-1", "TCP, 1 stream, through a virtual IP beside direct", ONE_STREAM)
+    BenchRow::new("vip-tcp-1", "TCP, 1 stream, through a virtual IP vs. direct", ONE_STREAM)
         .on(VIP_LANES)
         .ratio(0.95, 1.0),
     BenchRow::new("vip-rr-tcp", "request/response, TCP, through a virtual IP", BenchLoad::EchoTcp).on(VIP_LANES),
@@ -366,62 +363,62 @@ pub static BENCH_ROWS: &[BenchRow] = &[
     BenchRow::new("names", "DNS answers while upstream resolvers are down", BenchLoad::DnsRate)
         .on(&[VxmeshCutOff])
         .at_least(30.0, 60.0),
-    BenchRow::new("names-p99", "99th percentile of the same answers' latency", BenchLoad::DnsLatency)
+    BenchRow::new("names-p99", "p99 DNS latency while upstream resolvers are down", BenchLoad::DnsLatency)
         .on(&[VxmeshCutOff])
         .at_most(1000.0, 500.0),
-    BenchRow::neighbour("neighbour-none", "UDP echo beside another tenant that does nothing", None),
+    BenchRow::neighbour("neighbour-none", "UDP echo while another tenant is idle", None),
     BenchRow::neighbour(
         "neighbour-packet-sockets",
-        "the same while it has 3,000 packet sockets with slow filters",
+        "UDP echo while a tenant has 3,000 packet sockets with slow filters",
         Some(PACKET_SOCKETS),
     ),
     BenchRow::neighbour(
         "neighbour-packet-sockets-9200",
-        "the same with 9,200 packet sockets and fewer packets",
+        "UDP echo while a tenant has 9,200 packet sockets, at a lower packet rate",
         Some(MORE_PACKET_SOCKETS),
     ),
     BenchRow::neighbour(
         "neighbour-multicast",
-        "the same while it has 6,000 sockets in one multicast group",
+        "UDP echo while a tenant has 6,000 sockets in one multicast group",
         Some(MULTICAST_ATTACK),
     ),
     BenchRow::neighbour(
         "neighbour-slow-filter",
-        "the same while it floods a socket with a slow filter",
+        "UDP echo while a tenant floods a socket with a slow filter",
         Some(Attack::SlowFilter { segments: 1 }),
     ),
     BenchRow::neighbour(
         "neighbour-slow-filter-gso",
-        "the same with 64 datagrams in each frame",
+        "UDP echo while a tenant floods a slow filter with 64 datagrams per frame",
         Some(Attack::SlowFilter { segments: 64 }),
     ),
     BenchRow::neighbour(
         "neighbour-syn-flood",
-        "the same while it floods a virtual IP with SYNs",
+        "UDP echo while a tenant floods a virtual IP with SYNs",
         Some(Attack::SynFlood),
     ),
     BenchRow::neighbour(
         "neighbour-udp-flood",
-        "the same while it floods another host with small datagrams",
+        "UDP echo while a tenant floods another host with small datagrams",
         Some(Attack::UdpFlood),
     ),
     BenchRow::neighbour(
         "neighbour-broadcast",
-        "the same while it broadcasts as fast as it can",
+        "UDP echo while a tenant floods the network with broadcasts",
         Some(Attack::Broadcast),
     ),
     BenchRow::neighbour(
         "neighbour-new-flows",
-        "the same while each of its datagrams opens a flow through a virtual IP",
+        "UDP echo while a tenant floods a virtual IP with new UDP flows",
         Some(Attack::NewFlows),
     ),
-    BenchRow::new("edges-out-tcp-1", "TCP, 1 stream, from a container to the outside", ONE_STREAM)
+    BenchRow::new("edges-out-tcp-1", "TCP, 1 stream, container to external host", ONE_STREAM)
         .on(EGRESS_LANES)
         .ratio(0.28, 0.40),
-    BenchRow::new("edges-out-tcp-1-slirp", "the same beside slirp4netns", ONE_STREAM)
+    BenchRow::new("edges-out-tcp-1-slirp", "TCP, 1 stream, egress vs. slirp4netns", ONE_STREAM)
         .on(&[Slirp4netns, VxmeshOut])
         .ratio(3.0, 5.0),
-    BenchRow::new("edges-out-connect", "connections with a request each, to the outside", REQUEST_CONNECTIONS)
+    BenchRow::new("edges-out-connect", "single-request connections, egress", REQUEST_CONNECTIONS)
         .on(EGRESS_LANES)
         .ratio(0.45, 0.65),
     BenchRow::new(
@@ -431,33 +428,33 @@ pub static BENCH_ROWS: &[BenchRow] = &[
     )
     .on(EGRESS_LANES)
     .at_least(0.8, 0.95),
-    BenchRow::new("edges-out-udp-64", "UDP, 64 bytes, one flow, to the outside", SMALL_DATAGRAMS)
+    BenchRow::new("edges-out-udp-64", "UDP, 64 bytes, one flow, egress", SMALL_DATAGRAMS)
         .on(EGRESS_LANES)
         .ratio(0.45, 0.70),
-    BenchRow::new("edges-in-tcp-1", "TCP, 1 stream, from the outside to a published port", ONE_STREAM)
+    BenchRow::new("edges-in-tcp-1", "TCP, 1 stream, external client to published port", ONE_STREAM)
         .on(&[Haproxy, HaproxySplicing, VxmeshPublished])
         .ratio(0.80, 1.0),
     BenchRow::new("edges-in-rr", "request/response, TCP, 1 byte, published port", BenchLoad::EchoTcp)
         .on(PROXY_LANES)
         .ratio(0.75, 1.0),
-    BenchRow::new("edges-in-connect", "connections with a request each, published port", REQUEST_CONNECTIONS)
+    BenchRow::new("edges-in-connect", "single-request connections, published port", REQUEST_CONNECTIONS)
         .on(PROXY_LANES)
         .ratio(0.65, 0.90),
     BenchRow::new("edges-in-udp-64", "UDP, 64 bytes, one flow, published port", SMALL_DATAGRAMS)
         .on(INGRESS_LANES)
         .ratio(0.60, 0.90),
-    BenchRow::new("edges-in-afar-tcp-1", "TCP, 1 stream, published port, beside container to container", ONE_STREAM)
+    BenchRow::new("edges-in-afar-tcp-1", "TCP, 1 stream, published port vs. container to container", ONE_STREAM)
         .on(&[Vxmesh, VxmeshPublishedAfar])
         .ratio(0.50, 0.75),
-    BenchRow::new("edges-idle", "memory of an idle connection, published port", BenchLoad::IdleConnections)
+    BenchRow::new("edges-idle", "memory per idle connection, published port", BenchLoad::IdleConnections)
         .on(INGRESS_LANES)
         .at_most_more(12.0, 8.0),
-    BenchRow::new("memory", "memory of a daemon after bulk traffic", BenchLoad::Memory).on(&[Vxmesh]),
+    BenchRow::new("memory", "daemon memory after bulk traffic", BenchLoad::Memory).on(&[Vxmesh]),
     BenchRow::new("idle-memory", "memory, idle with 100 endpoints", BenchLoad::IdleMemory)
         .on(&[VxmeshIdle])
         .at_most(40.0, 20.0),
     BenchRow::new("idle-cpu", "CPU, idle with 100 endpoints", BenchLoad::IdleCpu).on(&[VxmeshIdle]).at_most(0.2, 0.05),
-    BenchRow::new("run", "vxmesh run --allow any -- true; less is better", BenchLoad::RunCommand)
+    BenchRow::new("run", "vxmesh run --allow any -- true; lower is better", BenchLoad::RunCommand)
         .on(&[VxmeshRun])
         .at_most(0.15, 0.1),
 ];
@@ -467,7 +464,7 @@ pub static BENCH_ROWS: &[BenchRow] = &[
 pub fn select(patterns: &[String]) -> anyhow::Result<Vec<&'static BenchRow>> {
     for pattern in patterns {
         if !BENCH_ROWS.iter().any(|row| fits(row, pattern)) {
-            bail!("no row fits \"{pattern}\": see \"vxmesh bench --list\"");
+            bail!("no row matches \"{pattern}\": see \"vxmesh bench --list\"");
         }
     }
 
@@ -511,7 +508,7 @@ mod tests {
             ]
         );
         let error = select(&["tcp".into(), "sctp".into()]).unwrap_err().to_string();
-        assert_eq!(error, "no row fits \"sctp\": see \"vxmesh bench --list\"");
+        assert_eq!(error, "no row matches \"sctp\": see \"vxmesh bench --list\"");
     }
 
     #[test]

@@ -87,7 +87,7 @@ fn beside_streams(
     let pings = pings?;
     let goodput = filler_mbit + neighbour_mbit;
     if goodput == 0.0 {
-        return Err(io::Error::other("not a single byte arrived"));
+        return Err(io::Error::other("no data was received"));
     }
     let value = if load == LineLoad::Stream { pings.p50_us } else { 100.0 * neighbour_mbit / goodput };
     let details = vec![("p50_us", pings.p50_us), ("p99_us", pings.p99_us), ("goodput_mbit_per_second", goodput)];

@@ -77,7 +77,7 @@ pub(super) fn nebula(underlay: LabUnderlay, guard: &LabGuard) -> io::Result<Benc
     // The address can be bound once Nebula has set up its interface.
     for host in &hosts {
         until(LOAD_TIMEOUT, || host.site.namespace.run_io(|| UdpSocket::bind((host.ip, 0))).ok())
-            .ok_or_else(|| unsupported("nebula does not start".into()))?;
+            .ok_or_else(|| unsupported("nebula did not start".into()))?;
     }
     lane(hosts, tunnel_pids)
 }
@@ -121,7 +121,7 @@ impl VpnHost {
 
         let socket = self.directory.join(format!("wireguard/{VPN_IFNAME}.sock"));
         until(LOAD_TIMEOUT, || socket.exists().then_some(pid))
-            .ok_or_else(|| unsupported(format!("{program} does not start")))
+            .ok_or_else(|| unsupported(format!("{program} did not start")))
     }
 
     fn configure_wireguard(&self, key: &StaticSecret, peer: &VpnHost, peer_key: &PublicKey) -> io::Result<()> {
@@ -158,10 +158,10 @@ fn hosts(underlay: LabUnderlay, name: &str, guard: &LabGuard) -> io::Result<[Vpn
 
 /// The lane from the first host to the second, once it has answered a request.
 fn lane([from, to]: [VpnHost; 2], tunnel_pids: Vec<u32>) -> io::Result<BenchLane> {
-    let namespace: Namespace = Arc::into_inner(to.site.namespace)
-        .ok_or_else(|| unsupported("the hosts need namespaces of their own".into()))?;
+    let namespace: Namespace =
+        Arc::into_inner(to.site.namespace).ok_or_else(|| unsupported("the hosts need their own namespaces".into()))?;
     let to = LoadEndpoint { namespace, ip: to.ip, called: to.ip, port: 0 };
     connect::await_answer(&from.site.namespace, &to)
-        .map_err(|e| unsupported(format!("requests are not answered: {e}")))?;
+        .map_err(|e| unsupported(format!("requests got no response: {e}")))?;
     Ok(BenchLane { tunnel_pids, ..BenchLane::new(from.site.namespace, vec![to], Vec::new()) })
 }

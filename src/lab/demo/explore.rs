@@ -22,13 +22,13 @@ pub(super) fn suggest_keep(report: &DemoReport, privilege: LabPrivilege) {
 pub(super) fn print(world: &DemoLab, report: &DemoReport, privilege: LabPrivilege) {
     let program = format!("{}{}", sudo(privilege), program());
     let socket = quoted(&world.hosts[0].socket());
-    report.text("\nThe shop is up, and its containers call each other. From another terminal,");
+    report.text("\nThe shop is up, and its containers are exchanging traffic. In another terminal,");
     report.text("watch them in the web UI:");
     report.paste(&[&program, &format!("--socket {socket} ui")]);
-    report.text("Any other verb works too, also with host-b or host-c in the path:");
+    report.text("Other commands work too. To query host-b or host-c, change the socket path:");
     report.paste(&[&program, &format!("--socket {socket} top")]);
 
-    report.text(format_args!("To run a program in {}, or in the namespace of another container:", ORDERS.name));
+    report.text(format_args!("To run a program in {} or any other container:", ORDERS.name));
     print_nsenter(world, report, privilege);
     for pair in topology::containers().chunks(2) {
         let cells: String =
@@ -36,7 +36,7 @@ pub(super) fn print(world: &DemoLab, report: &DemoReport, privilege: LabPrivileg
         report.text(cells.trim_end());
     }
 
-    report.text("Press Ctrl-C to take it down.");
+    report.text("Press Ctrl-C to stop the demo.");
 }
 
 /// Prints a command that pings from inside a container: by name if a resolv.conf can be mounted, or else by address.
@@ -56,7 +56,7 @@ fn print_nsenter(world: &DemoLab, report: &DemoReport, privilege: LabPrivilege) 
         }
         Err(error) => {
             report.paste(&[&nsenter, &net, &format!("ping {}", DB.ips[0])]);
-            report.text(format_args!("Names do not work there: cannot mount a resolv.conf: {error}"));
+            report.text(format_args!("DNS will not work there: cannot mount a resolv.conf: {error}"));
         }
     }
 }

@@ -68,7 +68,7 @@ pub(crate) fn run_with(keep: bool, detail: DemoDetail) -> anyhow::Result<()> {
     });
 
     if privilege == LabPrivilege::UserNamespace {
-        report.remark("not root: the lab is in a user namespace of its own");
+        report.remark("not running as root: the lab uses its own user namespace");
     }
     let outcome = perform(&guard, &mut report, privilege, keep, &exit_code);
     guard.clean();
@@ -93,12 +93,12 @@ fn perform(
 ) -> anyhow::Result<()> {
     let mut world = DemoLab::new(guard)?;
     if let Err(error) = steps::play(&mut world, report, keep) {
-        report.check("the demo runs to its end", Err::<&str, _>(error));
+        report.check("the demo runs to completion", Err::<&str, _>(error));
         show_logs(&world, report);
     }
     if keep {
         let _servers = traffic::start(&world)
-            .map_err(|error| report.check("the containers call each other", Err::<&str, _>(error)));
+            .map_err(|error| report.check("the containers exchange traffic", Err::<&str, _>(error)));
         report.summary();
         // This must happen before the output mentions Ctrl-C.
         exit_code.store(i32::from(report.verdict().is_err()), Ordering::Relaxed);

@@ -24,7 +24,7 @@ const DEMO_PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("Egress, published ports, and access from the host");
     let Some(outside) = world.outside() else {
-        report.featured().remark("left out: all hosts share one namespace, so there is no external host");
+        report.featured().remark("skipped: all hosts share one namespace, so there is no external host");
         return Ok(());
     };
 
@@ -38,7 +38,7 @@ pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<(
 fn check_egress(world: &DemoLab, report: &mut DemoReport, outside: &UnderlaySite) -> anyhow::Result<DemoServer> {
     let server = start_address_echo(&outside.namespace, outside.vtep)?;
     let host_ip = world.host_of(&ORDERS).site.vtep;
-    report.check("orders egress: the server sees host-a", sees(world.sandbox(&ORDERS)?, outside.vtep, host_ip));
+    report.check("egress from orders comes from host-a", sees(world.sandbox(&ORDERS)?, outside.vtep, host_ip));
     Ok(server)
 }
 
@@ -67,7 +67,7 @@ fn check_access_from_host(world: &DemoLab, report: &mut DemoReport) -> anyhow::R
     let _server = start_address_echo(world.sandbox(&DB)?, DB.ips[0])?;
     let gateway = DB.network.gateways[0];
     report.check(
-        "host-a to db, which sees its gateway",
+        "host-a reaches db from the gateway IP",
         sees(&world.host_of(&ORDERS).site.namespace, DB.ips[0], gateway),
     );
     Ok(())

@@ -28,7 +28,7 @@ pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<(
 
     allow_db_and_domain(world, report)?;
     report.check("mailer connects to db", connects(world, DB.ips[0]));
-    report.featured().check("mailer is refused at backup", is_refused(world, BACKUP.ips[0]));
+    report.featured().check("mailer cannot connect to backup", is_refused(world, BACKUP.ips[0]));
     check_domains(world, report)?;
 
     let forbidden = format!("{}:{DEMO_SERVER_PORT}", BACKUP.name);
@@ -84,7 +84,7 @@ fn fetch_allowed_domain(sandbox: &Namespace) -> anyhow::Result<String> {
 
 fn check_domains(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     let Some(outside) = world.outside() else {
-        report.remark("domains are left out: all hosts share one namespace, so there is no external host");
+        report.remark("domain checks are skipped: all hosts share one namespace, so there is no external host");
         return Ok(());
     };
     let _server = DemoServer::start_http(&outside.namespace, outside.vtep)?;
@@ -132,6 +132,6 @@ fn is_refused(world: &DemoLab, to: IpAddr) -> anyhow::Result<String> {
     match call(world, to)? {
         (Err(e), took) if e.kind() == ErrorKind::ConnectionRefused => Ok(format!("reset after {}", time(took))),
         (Err(e), _) => bail!("no reset: {e}"),
-        (Ok(()), _) => bail!("the server has answered"),
+        (Ok(()), _) => bail!("the server answered"),
     }
 }

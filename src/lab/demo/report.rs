@@ -161,8 +161,8 @@ impl DemoReport {
     pub(super) fn verdict(&self) -> anyhow::Result<()> {
         match self.failed {
             0 => Ok(()),
-            1 => anyhow::bail!("one check of the demo failed"),
-            n => anyhow::bail!("{n} checks of the demo failed"),
+            1 => anyhow::bail!("one demo check failed"),
+            n => anyhow::bail!("{n} demo checks failed"),
         }
     }
 }
@@ -235,7 +235,7 @@ mod tests {
         report.check("good", anyhow::Ok("fine"));
         assert!(report.verdict().is_ok());
         report.check("bad", Err::<&str, _>(anyhow::anyhow!("broken")));
-        assert_eq!(report.verdict().unwrap_err().to_string(), "one check of the demo failed");
+        assert_eq!(report.verdict().unwrap_err().to_string(), "one demo check failed");
         assert_eq!((report.passed, report.failed), (1, 1));
     }
 }

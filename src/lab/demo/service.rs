@@ -71,7 +71,7 @@ fn detach_web_2_under_load(world: &DemoLab, report: &mut DemoReport, proxy: &Nam
     });
     report.check("web-2 is drained and detached", detached.map(|()| "its flows have ended"));
     // With an empty list, it does not matter which backends have answered.
-    report.check("meanwhile no connection fails", answered_by(answers, &[]));
+    report.check("no connection fails during the drain", answered_by(answers, &[]));
 }
 
 /// Returns `true` this many times.

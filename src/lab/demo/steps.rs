@@ -28,11 +28,11 @@ const DEMO_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Runs all steps. Failed checks are counted. An error means that the demo cannot go on. With
 /// `keep`, nothing is detached at the end.
 pub(super) fn play(world: &mut DemoLab, report: &mut DemoReport, keep: bool) -> anyhow::Result<()> {
-    report.text("A small shop on three hosts, all made of namespaces on this machine:");
+    report.text("A small shop on three hosts, simulated with namespaces on this machine:");
     report.text(topology::overview());
-    report.remark(format_args!("joined by {}, MTU {}", world.underlay.kind, world.underlay.mtu));
+    report.remark(format_args!("connected by {}, MTU {}", world.underlay.kind, world.underlay.mtu));
 
-    report.chapter("Three hosts join, without a central server");
+    report.chapter("Three hosts form a cluster, without a central server");
     start_daemons(world, report)?;
     join(world, report)?;
 
@@ -44,16 +44,16 @@ pub(super) fn play(world: &mut DemoLab, report: &mut DemoReport, keep: bool) -> 
     isolation(world, report)?;
     encryption(world, report)?;
 
-    report.chapter("A service balances the load over three web servers");
+    report.chapter("A service balances the load across three web servers");
     service::play(world, report)?;
 
-    report.chapter("A published port is open on every host, and sees the real client");
+    report.chapter("A published port is open on every host, and keeps the client's address");
     outside::play(world, report)?;
 
     report.chapter("A rule confines the mailer, and explain says why a connection fails");
     super::policy::play(world, report)?;
 
-    report.chapter("A daemon is killed while orders sends to db, and the connection survives");
+    report.chapter("A daemon is killed during a transfer, and the connection survives");
     crash(world, report)?;
     if !keep {
         teardown(world, report)?;
@@ -111,7 +111,7 @@ fn pings(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("Ping, within a host and across hosts");
     report.command("orders", format_args!("ping {}", DB.ips[0]));
     for (from, to) in [(&ORDERS, &MAILER), (&ORDERS, &DB), (&BACKUP, &MAILER)] {
-        let how = if from.host == to.host { "same host" } else { "across" };
+        let how = if from.host == to.host { "same host" } else { "across hosts" };
         for ip in to.ips {
             let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
             let pings = world.ping(from, *ip, 5)?;
@@ -133,13 +133,13 @@ fn bulk(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     if is_unoptimized() {
         report.featured().remark(UNOPTIMIZED_NOTE);
     }
-    used.check_offload(report, "reads of the TAP use TSO", &TAP_SUPER_READS);
-    used.check_offload(report, "sends to the underlay use UDP GSO", &UDP_GSO_SENDS);
+    used.check_offload(report, "TAP reads use TSO", &TAP_SUPER_READS);
+    used.check_offload(report, "underlay sends use UDP GSO", &UDP_GSO_SENDS);
 
     let limit = TransferLimit { bytes: 1 << 30, time: Duration::from_secs(2) };
     let (within, used) = measured(world, &ORDERS, &MAILER, limit)?;
     report.check("TCP from orders to mailer, same host", within.map(shown));
-    used.check_offload(report, "writes to the TAP use GSO", &TAP_SUPER_WRITES);
+    used.check_offload(report, "TAP writes use GSO", &TAP_SUPER_WRITES);
     Ok(())
 }
 
@@ -147,7 +147,7 @@ fn bulk(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
 /// network backend. Each must fail, and the daemon must count the drop with the right reason.
 fn isolation(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     create(world, report, &OFFICE, "A second network, isolated from the first")?;
-    report.check("wiki to chat, across", answered(world.ping(&WIKI, CHAT.ips[0], 3)?));
+    report.check("wiki to chat, across hosts", answered(world.ping(&WIKI, CHAT.ips[0], 3)?));
 
     check_no_route_by_gateway(world, report)?;
     check_no_arp_reply_on_link(world, report)?;
@@ -187,9 +187,9 @@ fn check_forged_vxlan_is_dropped(world: &DemoLab, report: &mut DemoReport) -> an
 /// The demo's step about encryption: creates the encrypted network payments, with a container on each of two hosts. It
 /// checks that the hosts agree on keys, that pings and TCP get across, and that the checks of `network verify` pass.
 fn encryption(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    create(world, report, &PAYMENTS, "An encrypted network, and what the underlay sees of it")?;
+    create(world, report, &PAYMENTS, "An encrypted network, and what the underlay can see")?;
     check_keys(world, report);
-    report.check("checkout to ledger, across", answered(world.ping(&CHECKOUT, LEDGER.ips[0], 5)?));
+    report.check("checkout to ledger, across hosts", answered(world.ping(&CHECKOUT, LEDGER.ips[0], 5)?));
 
     // Measure one TCP stream across the hosts, for at most 1 GiB or two seconds.
     let limit = TransferLimit { bytes: 1 << 30, time: Duration::from_secs(2) };
@@ -208,13 +208,13 @@ fn check_keys(world: &DemoLab, report: &mut DemoReport) {
         status.encrypted.sessions.iter().any(|session| session.wanted && session.cipher.is_some())
     });
     let what = format_args!("{} has a session with {}", host.name, DEMO_HOSTS[LEDGER.host]);
-    report.check(what, sessions.map(|_| "keys by Noise IK, over UDP 4789"));
+    report.check(what, sessions.map(|_| "Noise IK key exchange over UDP 4789"));
 
     // `unreachable` lists the network's hosts with which there is no session yet.
     let all_reachable =
         host.await_status(|s| s.encrypted.networks.iter().any(|n| n.name == PAYMENTS.name && n.unreachable.is_empty()));
     report.check(
-        format_args!("{} has keys with {}", host.name, DEMO_HOSTS[LEDGER.host]),
+        format_args!("{} shares keys with {}", host.name, DEMO_HOSTS[LEDGER.host]),
         all_reachable.map(|s| {
             let cipher = s.encrypted.sessions.iter().find_map(|session| session.cipher.clone());
             cipher.unwrap_or_default()
@@ -237,7 +237,7 @@ fn verify_encryption(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result
 /// The demo's step about crashes: kills a host's daemon with SIGKILL during a TCP transfer from one of its containers,
 /// and starts it again. The transfer must go on with every byte intact, and the report shows its longest pause.
 fn crash(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    report.step("A daemon killed under a running transfer, and started again");
+    report.step("A daemon is killed and restarted during a transfer");
     let until_stopped = TransferLimit { bytes: u64::MAX, time: Duration::MAX };
     let transfer = world.bulk(&ORDERS, &DB, DB.ips[0], until_stopped)?;
     await_bytes(&transfer, 32 << 20)?;
@@ -256,10 +256,10 @@ fn crash(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     transfer.stop();
     let done = resumed.and_then(|()| Ok(transfer.finish()?));
     report.featured().check(
-        "the transfer completes, every byte right",
+        "the transfer completes without errors",
         done.map(|t| format!("{}, longest pause {}", size(t.bytes as f64), time(t.longest_pause))),
     );
-    report.check("orders to db, across, IPv6", answered(world.ping(&ORDERS, DB.ips[1], 3)?));
+    report.check("orders to db, across hosts, IPv6", answered(world.ping(&ORDERS, DB.ips[1], 3)?));
     Ok(())
 }
 
@@ -268,7 +268,7 @@ fn await_bytes(transfer: &VerifiedTransfer, mark: u64) -> anyhow::Result<()> {
     let mut received = transfer.received();
     while received <= mark {
         let progress = until(DEMO_STALL_TIMEOUT, || Some(transfer.received()).filter(|now| *now > received));
-        received = progress.with_context(|| format!("nothing moved past {}", size(received as f64)))?;
+        received = progress.with_context(|| format!("the transfer stalled at {}", size(received as f64)))?;
     }
     Ok(())
 }
@@ -279,7 +279,7 @@ fn teardown(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> 
     report.step("Teardown");
     for container in topology::containers() {
         report.command(DEMO_HOSTS[container.host], format_args!("vxmesh detach {}", container.name));
-        let saw = world.detach(container).map(|()| "only lo is left in it");
+        let saw = world.detach(container).map(|()| "only lo remains");
         report.check(format_args!("{} is detached", container.name), saw);
     }
 
@@ -334,7 +334,7 @@ impl CounterDelta {
     /// TCP sizes its super-frames by the rate, so they shrink to two segments while the daemons wait for a CPU.
     fn check_offload(&self, report: &mut DemoReport, what: &str, counters: &OffloadCounters) {
         if let Some(off) = self.after.offload.iter().find(|o| !o.active && counters.needs.contains(&o.name.as_str())) {
-            return report.remark(format_args!("{what}: not checked, since {}", off.reason));
+            return report.remark(format_args!("{what}: not checked, because {}", off.reason));
         }
         report.check(what, self.offload_use(counters));
     }
@@ -343,7 +343,7 @@ impl CounterDelta {
     fn offload_use(&self, counters: &OffloadCounters) -> anyhow::Result<String> {
         let bytes = self.growth(counters.bytes)?;
         let count = self.growth(counters.count)?;
-        ensure!(count > 0, "never: {} did not rise", counters.count);
+        ensure!(count > 0, "never: {} did not increase", counters.count);
         Ok(format!("{count} times, {} on average", size(bytes as f64 / count as f64)))
     }
 

@@ -116,7 +116,7 @@ impl DemoLab {
 
         let endpoint: Endpoint = self.host_of(role).api.post("/v1/endpoints", &attach)?;
         let interfaces = link::interfaces(sandbox)?;
-        ensure!(interfaces.iter().any(|i| i == "eth0"), "there is no eth0, only {interfaces:?}");
+        ensure!(interfaces.iter().any(|i| i == "eth0"), "there is no eth0; found only {interfaces:?}");
         Ok(endpoint)
     }
 
@@ -129,7 +129,7 @@ impl DemoLab {
                 let endpoints = host.api.get::<Vec<Endpoint>>(&path).ok()?;
                 endpoints.into_iter().find(|endpoint| endpoint.name == role.name)
             });
-            known.with_context(|| format!("{} has not learned of {}", host.name, role.name))?;
+            known.with_context(|| format!("{} has not learned about {}", host.name, role.name))?;
         }
         Ok(start.elapsed())
     }

@@ -60,7 +60,7 @@ impl Victim {
         let first = victim.measure(VICTIM_SEND_INTERVAL * 100)?;
         match first.p50 {
             Some(_) => Ok(victim),
-            None => Err(io::Error::other("the victim's packets are not answered")),
+            None => Err(io::Error::other("the victim's packets got no response")),
         }
     }
 

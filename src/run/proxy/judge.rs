@@ -122,14 +122,14 @@ impl ProxyJudge {
         let address = host.parse::<IpAddr>().ok();
         let last_label = host.rsplit('.').next().unwrap_or_default();
         if last_label == "localhost" || address.is_some_and(|ip| ip.is_loopback()) {
-            bail!("through the proxy, this would be the proxy's own localhost: add {host} to $no_proxy");
+            bail!("a request through the proxy would reach the proxy's own localhost: add {host} to $no_proxy");
         }
         if address.is_some() {
             return Ok(server.to_string());
         }
         // inet_aton(3) reads 0x7f.0x1 as 127.0.0.1.
         if last_label.starts_with(|c: char| c.is_ascii_digit()) {
-            bail!("the proxy may take this name for an address: write the address in its usual form");
+            bail!("the proxy may interpret this name as an address: write the address in its usual form");
         }
 
         if host.contains('.') {
@@ -137,7 +137,7 @@ impl ProxyJudge {
         }
         match self.hosts.addresses_of(host).next() {
             Some(address) => Ok(Authority { host: address.to_string(), port: *port }.to_string()),
-            None => bail!("only the proxy knows what this name means: write its domain, or add it to $no_proxy"),
+            None => bail!("only the proxy can resolve this name: use the full domain name, or add it to $no_proxy"),
         }
     }
 

@@ -74,8 +74,8 @@ impl OuterProxy {
         };
         if !scheme.eq_ignore_ascii_case("http") {
             bail!(
-                "${variable} names a proxy of the kind {scheme}://, which vxmesh cannot use: name one with \
-                 http://, or unset it"
+                "${variable} is set to a {scheme}:// proxy, which vxmesh does not support: use an http:// proxy, or \
+                 unset the variable"
             );
         }
 
@@ -84,7 +84,10 @@ impl OuterProxy {
             None => (None, rest),
         };
         let Some(server) = Authority::parse(rest.trim_end_matches('/'), Some(DEFAULT_PROXY_PORT)) else {
-            bail!("${variable} is no URL of a proxy: write http://[USER:PASSWORD@]HOST:PORT, or unset it");
+            bail!(
+                "${variable} is not a valid proxy URL: use the form http://[USER:PASSWORD@]HOST:PORT, or unset the \
+                 variable"
+            );
         };
 
         // Only a user with a password makes a Basic authorization.
@@ -125,7 +128,7 @@ impl OuterProxy {
         }
         let server = &self.server;
         Some(format!(
-            "the command cannot find a password that is stored for the proxy {server}: if it needs one, set ${} to \
+            "the command cannot find a stored password for the proxy {server}: if the proxy needs one, set ${} to \
              http://USER:PASSWORD@{server}",
             self.variables.join(" and $")
         ))
@@ -196,8 +199,8 @@ impl OuterProxy {
             return None;
         }
         Some(format!(
-            "the command can reach the proxy {} itself, and through it every site: keep that closed, since vxmesh \
-             passes allowed requests on to it",
+            "the command can reach the proxy {} directly, which gives it access to every site: remove the proxy from \
+             the rules (vxmesh forwards allowed requests itself)",
             self.server
         ))
     }

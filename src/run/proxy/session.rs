@@ -16,7 +16,7 @@ use super::stream::HeldStream;
 use crate::run::relay;
 use crate::run::relayed_connection::RelayedConnection;
 
-const INVALID_REQUEST: &str = "the proxy has got no HTTP request, or one that servers could read in different ways";
+const INVALID_REQUEST: &str = "the proxy received an invalid or ambiguous HTTP request";
 /// A close with unread bytes is a reset, which may overtake the answer. So this much of a refused upload is read.
 const MAX_DISCARDED_LEN: u64 = 1 << 20;
 
@@ -42,7 +42,7 @@ pub(in crate::run) fn serve(connection: &RelayedConnection, outer: &OuterProxy, 
     let upstream = match outer.connect() {
         Ok(upstream) => connection.set_server(upstream),
         Err(e) => {
-            let reason = format!("cannot connect to the proxy {} of ${}: {e}", outer.server, outer.variables[0]);
+            let reason = format!("cannot connect to the proxy {} from ${}: {e}", outer.server, outer.variables[0]);
             judge.report_closed(&request.server, reason.clone());
             return answer(client, "502 Bad Gateway", &reason);
         }
@@ -223,7 +223,7 @@ impl Session<'_> {
                     inspector.allow(Some(name));
                 }
                 Inspection::Asks(None) => {
-                    let reason = "the tunnel shows no TLS server name or HTTP host that can be checked";
+                    let reason = "the tunnel has no TLS server name or HTTP host that can be checked";
                     self.judge.report_closed(to, reason.to_owned());
                     return Err(ErrorKind::PermissionDenied.into());
                 }

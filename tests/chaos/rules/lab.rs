@@ -179,7 +179,7 @@ impl RuleLab {
                 wait_named(
                     host,
                     "endpoint_orphaned",
-                    &[&format!(" {network} "), &format!("`vxmesh detach c{container}`")],
+                    &[&format!(" {network},"), &format!("`vxmesh detach c{container}`")],
                 );
                 // Without the label, which must come back as the rules do.
                 host.ok(&format!("attach {network} --netns {netns} --name c{container} --follow"));

@@ -20,7 +20,7 @@ const PING: &str = "HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\n";
 /// Ends a connection that is kept alive, and shows that it was.
 const LAST_PING: &str = "GET /_ping HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
 const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: tcp\r\n";
-const NO_DAEMON: &str = "vxmesh does not run on this host";
+const NO_DAEMON: &str = "the vxmesh daemon, which is not running on this host";
 
 /// How a client writes its requests.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -93,7 +93,7 @@ fn two_users_without_root_follow_the_page() {
 
     a.run("vxmesh status --all | grep 'bpf-sk-lookup *off *needs root'");
     let explained = a.run("vxmesh explain --from-outside 8080");
-    assert!(explained.contains("forwards 8080/tcp itself") && explained.contains("leads to shop"), "{explained}");
+    assert!(explained.contains("forwards 8080/tcp itself") && explained.contains("forwards to shop"), "{explained}");
 
     pings_leave_where_the_host_allows_it(&underlay, a);
     what_needs_root_says_so(a);
@@ -111,7 +111,7 @@ fn two_users_without_root_follow_the_page() {
     await_problem(a, "bypass_by_port", &["8080", "shop", "ingress rules"]);
     a.run("vxmesh install podman --behind-nat; vxmesh status --format json | grep behind_nat");
     let uninstall = page.next();
-    a.refuses(&uninstall, "containers would lose their network");
+    a.refuses(&uninstall, "would stop the daemon and disconnect its containers");
     a.run(&format!("podman rm --force --time 0 shop\n{uninstall}"));
     a.refuses("vxmesh status", "does not answer at /run/user/4711/vxmesh/vxmesh.sock");
     assert_eq!(a.run("find .config .local/share/vxmesh -name 'vxmesh*' ! -type d ! -name '*.toml'"), "");
@@ -140,9 +140,9 @@ fn what_needs_root_says_so(user: &User<'_>) {
     user.run("vxmesh detach tls; podman rm --force --time 0 tls");
     user.refuses("vxmesh network verify web", "needs root");
     user.refuses("vxmesh attach web --tap tap0", "needs root");
-    user.refuses("vxmesh attach web --pid 1", "only what runs in its user namespace");
-    user.refuses("vxmesh install cni web", "need a daemon with root");
-    user.refuses("vxmesh daemon --docker", "needs a daemon with root");
+    user.refuses("vxmesh attach web --pid 1", "only attach processes in its own user namespace");
+    user.refuses("vxmesh install cni web", "need the daemon to run as root");
+    user.refuses("vxmesh daemon --docker", "needs the vxmesh daemon to run as root");
 }
 
 /// The container takes port 8080, which has led to the other host so far.

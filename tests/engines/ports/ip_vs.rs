@@ -39,10 +39,10 @@ fn ports_that_docker_opens_are_shown_and_the_remedy_hands_them_to_vxmesh() {
     host.wait_problem("port_opened_by_docker", &["*:8080->80/tcp", "balancing labels", "sticky"]);
     host.wait_problem("port_opened_by_docker", &["*:8081->80/udp", "ingress rules", "guarded"]);
     host.wait_problem("port_opened_by_docker", &["*:8082-8083->80-81/tcp", "encryption", "sealed"]);
-    host.wait_problem("swarm_service_fault", &["alone", "balancing labels"]);
+    host.wait_problem("swarm_service_fault", &["alone", "load-balancing labels"]);
     assert!(!host.has_problem("*", &[" plain"]));
     host.run("vxmesh service ls | grep plain | grep -F '*:8079->80/tcp (opened by Docker)'");
-    host.run("vxmesh explain --from-outside 8079 --format json | grep 'opened by Docker'");
+    host.run("vxmesh explain --from-outside 8079 --format json | grep 'Docker opens the port'");
     let explained = host.try_run("vxmesh explain --from-outside 8080");
     assert!(String::from_utf8_lossy(&explained.stderr).contains("bypass the balancing labels"), "{explained:?}");
 

@@ -71,7 +71,7 @@ fn two_networks(underlay: &Underlay, [host, other]: [&Host; 2], name: &str, port
     // The other host knows the container by now.
     answers(underlay, other, port, name);
     assert!(is_on_loopback(host, private) && !is_on_loopback(other, private));
-    host.refuses(&format!("{RUN} --network web {loopback} busybox web"), "is published by endpoint");
+    host.refuses(&format!("{RUN} --network web {loopback} busybox web"), "is already published by endpoint");
     assert!(!host.has_problem("port*", &[]));
     for change in ["disconnect web", "connect web", "disconnect back"] {
         host.run(&format!("podman network {change} {name}"));

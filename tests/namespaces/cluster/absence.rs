@@ -137,7 +137,7 @@ fn a_sleeping_laptop_is_away_and_nothing_warns_of_it() {
         assert!(output.ok() && !output.err.contains("warning"), "{line}: {}", output.err);
     }
     let page = server.ok("status --cluster --check");
-    assert!(page.contains(&format!("not checked (intermittent and currently away): {name}")), "{page}");
+    assert!(page.contains(&format!("intermittent hosts that are offline were not checked: {name}")), "{page}");
 
     // Scripts still read that the host is down, and that its traffic is missing.
     assert_eq!(server.ok("node ls --filter state=down --format {{.Name}}").trim(), name);

@@ -173,10 +173,10 @@ fn joins_that_would_lose_something_are_refused() {
     other.ok("network rm blue");
     other.ok(&line);
     wait_members(&[&member, &other]);
-    assert!(other.ok(&line).contains("one of 2 nodes"), "a member stays one");
+    assert!(other.ok(&line).contains("which has 2 hosts"), "a member stays one");
     let elsewhere = format!("cluster join --token {} {}", lonely.token(), lonely.vtep);
-    refused(&other.try_line(&elsewhere), &["member of a cluster", "cluster leave"]);
-    refused(&lonely.vx(&["cluster", "leave"]), &["no cluster"]);
+    refused(&other.try_line(&elsewhere), &["already in a cluster", "cluster leave"]);
+    refused(&lonely.vx(&["cluster", "leave"]), &["the only member of its cluster"]);
     let line = format!("cluster join --token {} 10.99.0.200", member.token());
     refused(&lonely.try_line(&line), &["10.99.0.200"]);
     // A name that two nodes have would be ambiguous.

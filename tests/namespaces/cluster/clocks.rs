@@ -80,8 +80,8 @@ fn clocks_that_are_a_day_off_break_nothing() {
     });
     ping();
     // The clock of a virtual machine jumps too, after a restore from a snapshot.
-    wait_until("the host makes new keys", || early.log().contains("this host makes new keys"));
-    assert!(!right.log().contains("this host makes new keys"));
+    wait_until("the host makes new keys", || early.log().contains("this host is generating new keys"));
+    assert!(!right.log().contains("this host is generating new keys"));
     late.terminate();
     late.restart();
     ping();

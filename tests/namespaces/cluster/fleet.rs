@@ -187,7 +187,7 @@ fn the_only_listed_host_joins_its_cluster_again_unless_it_has_a_network() {
 
     let join = format!("cluster join --token {} {}", second.token(), second.vtep);
     let refused = first.try_line(&join);
-    assert!(!refused.ok() && refused.err.contains("own network from it: blue"), "{refused:?}");
+    assert!(!refused.ok() && refused.err.contains("this host's own network: blue"), "{refused:?}");
     first.ok("network rm blue");
     wait_until("the host is a member again", || has_network(&first, "red"));
     wait_until("the problem is over", || !second.has_problem("cluster_split", &[]));
@@ -256,11 +256,11 @@ fn a_host_that_waits_says_for_whom_and_takes_no_network_that_would_keep_it_out()
     let silent = format!("{} does not answer", Fabric::vtep(2));
     wait_until("status names a silent host", || waits_for(&first, &silent));
     let refused = first.try_line("network create red");
-    assert!(!refused.ok() && refused.err.contains("waits for its cluster"), "{refused:?}");
+    assert!(!refused.ok() && refused.err.contains("is waiting for its cluster"), "{refused:?}");
 
     // A host with another token does not count, and gets no answer.
     let stranger = fleet.fabric.host(3);
-    let other = format!("{} has another token", Fabric::vtep(3));
+    let other = format!("{} has a different token", Fabric::vtep(3));
     wait_until("status names the other token", || waits_for(&first, &other));
     // Two of four are not more than half.
     let second = fleet.host(2);
@@ -292,7 +292,7 @@ fn networks_keep_a_host_out_until_they_are_removed() {
         host.terminate();
         host.restart();
     }
-    wait_until("status names the network", || waits_for(&hosts[1], "own network from it: blue"));
+    wait_until("status names the network", || waits_for(&hosts[1], "this host's own network: blue"));
     hosts[1].ok("network rm blue");
     wait_members(&hosts.each_ref());
     wait_network("red", &hosts.each_ref());

@@ -87,7 +87,7 @@ fn copies_of_a_member_give_no_address_twice() {
     all.push(&first);
     let mut containers = attach_everywhere(&all, "app");
     assert_all_differ(&containers);
-    assert_eq!(hosts.iter().filter(|host| logged(host, "it is a new node now")).count(), 4);
+    assert_eq!(hosts.iter().filter(|host| logged(host, "this host is now a new member")).count(), 4);
     // A copy has kept the identity, so the original must become a new node.
     original.restart();
     let renamed = problems::wait_named(&original, "clone_renamed", &[]);
@@ -132,8 +132,8 @@ fn copies_that_meet_late_allocate_nothing_until_one_starts_again() {
     fabric.cut(&[2]);
     let mut late = start_copies(&fabric, &[11], &copies).remove(0);
     fabric.heal();
-    let problem = problems::wait_named(&original, "identity_shared", &["runs as node"]);
-    problems::wait_named(&late, "identity_shared", &["runs as node"]);
+    let problem = problems::wait_named(&original, "identity_shared", &["is also running as"]);
+    problems::wait_named(&late, "identity_shared", &["is also running as"]);
     assert!(late.has_problem("identity_shared", &["10.99.0.2"]));
     let refused = late.try_line("attach app --netns none");
     assert!(!refused.ok());
@@ -187,7 +187,7 @@ fn a_host_without_an_address_has_a_problem() {
     let ([first, second], boxes) = pair_by_interface(&fabric);
     let address = format!("{}/24", second.vtep);
     second.ns.ip(&format!("addr del {address} dev {UNDERLAY}"));
-    let problem = problems::wait_named(&second, "address_missing", &[UNDERLAY, "no IPv4 address"]);
+    let problem = problems::wait_named(&second, "address_missing", &[UNDERLAY, "no stable IPv4 address"]);
     second.ns.address(&address, UNDERLAY);
     problems::wait_over(&second, &problem);
     all_ping(&boxes.each_ref());
@@ -203,8 +203,8 @@ fn two_hosts_with_one_address_have_a_problem() {
     third.join(&first);
     wait_settled(&[&first, &second, &third]);
     readdress(&mut second, 3);
-    let [at_second, at_third] =
-        [&second, &third].map(|host| problems::wait_named(host, "address_*", &["10.99.0.3 too"]));
+    let [at_second, at_third] = [&second, &third]
+        .map(|host| problems::wait_named(host, "address_*", &["also uses this host's address 10.99.0.3"]));
     readdress(&mut second, 2);
     problems::wait_over(&second, &at_second);
     problems::wait_over(&third, &at_third);
@@ -222,7 +222,7 @@ fn a_host_with_the_address_of_a_member_is_not_admitted() {
     let newcomer = Host::start(ns, hosts[1].vtep, &[]);
     let token = hosts[0].token();
     let refused = newcomer.try_line(&format!("cluster join --token {token} {}", hosts[0].vtep));
-    assert!(!refused.ok() && refused.err.contains("has the address 10.99.0.2 too"), "{refused:?}");
+    assert!(!refused.ok() && refused.err.contains("already has the address 10.99.0.2"), "{refused:?}");
     assert_eq!(hosts[0].nodes().len(), 2);
 }
 

@@ -35,7 +35,7 @@ fn an_attach_takes_over_what_a_lost_daemon_has_left() {
 
     other.ip("tuntap add eth0 mode tap");
     let refused = host.try_line(&format!("attach red --netns {} --ifname eth0", other.name()));
-    assert!(refused.err.contains("has an interface eth0 already"), "this interface is somebody else's: {refused:?}");
+    assert!(refused.err.contains("already has an interface eth0"), "this interface is somebody else's: {refused:?}");
     assert!(other.has_interface("eth0"));
 }
 

@@ -270,7 +270,7 @@ fn one_removal_at_a_time() {
             [second, told.recv().unwrap()]
         });
         refused(&second, &[]);
-        let at_once = second.err.contains("another removal is under way");
+        let at_once = second.err.contains("another removal is in progress");
         assert!(at_once || !first.ok(), "{first:?} beside {second:?}");
         first.ok()
     });
@@ -313,7 +313,7 @@ fn a_cluster_is_recovered_by_the_last_that_is_left() {
     let [second, third] = [&hosts[1], &hosts[2]].map(|h| h.ns.name().to_owned());
     hosts[2].kill_9();
     wait_until("status warns one loss ahead", || {
-        hosts[0].has_problem("voters_away", &[&format!("bring back {third}")])
+        hosts[0].has_problem("voters_away", &[&format!("bring {third} back online")])
     });
     assert!(hosts[0].has_problem("silent_public", &[&format!("`vxmesh node rm {third}`")]));
     hosts[1].kill_9();

@@ -57,8 +57,8 @@ fn errors_name_the_limit_and_repeat_little_of_the_input() {
     let long = "x".repeat(100_000);
     let attach = |origin| json!({ "network": "red", "sandbox": { "netns": container.name() }, "origin": origin });
     for (path, request, words) in [
-        ("/v1/endpoints", attach(json!({ "engine": long })), "at most 1024"),
-        ("/v1/endpoints", attach(json!({ "engine": "e", "domain": long })), "at most 253"),
+        ("/v1/endpoints", attach(json!({ "engine": long })), "the maximum is 1024"),
+        ("/v1/endpoints", attach(json!({ "engine": "e", "domain": long })), "the maximum is 253"),
         ("/v1/networks", json!({ "name": long }), "xxx…xxx"),
         ("/v1/networks", json!({ "name": "blue", long.as_str(): 1 }), "unknown field"),
     ] {
@@ -69,8 +69,8 @@ fn errors_name_the_limit_and_repeat_little_of_the_input() {
     let attach = format!("attach red --netns {}", container.name());
     for (line, words) in [
         (format!("{attach} --ip {long}"), "xxx…xxx"),
-        (format!("{attach} --publish 1-65535:1-65535"), "20000 is the most"),
-        ("service create web --network red --publish 1-65535:1-65535".to_owned(), "20000 is the most"),
+        (format!("{attach} --publish 1-65535:1-65535"), "the maximum is 20000"),
+        ("service create web --network red --publish 1-65535:1-65535".to_owned(), "the maximum is 20000"),
     ] {
         let refused = host.try_line(&line);
         assert!(refused.err.contains(words) && refused.err.len() < 1000, "{refused:?}");

@@ -107,7 +107,7 @@ fn a_file_changes_what_it_says_and_removes_only_on_request() {
 -   publish = ["82:82", "30000:80"]
 +   aliases = ["x"]
 +   publish = ["81:82"]
-Not in the file, and kept without --prune: `drain` of service two, network b, network c
+Not in the file, but kept without --prune: `drain` of service two, network b, network c
 "#;
     let summary = "Dry run: 0 to create, 3 to change, 0 to remove, 0 unchanged\n";
     assert_eq!(apply(&host, second, "--dry-run"), format!("{difference}{summary}"));
@@ -145,7 +145,7 @@ fn the_rules_of_a_file_are_added_and_others_go_only_on_request() {
     }
     host.ok("policy deny network:web private");
     host.ok("policy deny team=video any");
-    let kept = "Not in the file, and kept without --prune: rule network:web deny private, rule team=video deny any\n";
+    let kept = "Not in the file, but kept without --prune: rule network:web deny private, rule team=video deny any\n";
     assert_eq!(apply(&host, file, ""), format!("{kept}0 created, 0 changed, 0 removed, 5 unchanged\n"));
     assert!(host.ok("policy ls").contains("private"));
     assert!(apply(&host, file, "--prune").ends_with("0 created, 0 changed, 2 removed, 5 unchanged\n"));
@@ -167,14 +167,14 @@ fn a_mistake_anywhere_in_a_file_changes_nothing() {
         ("[networks.z]\nsubnet = '10.3.0.0/24'", &["line 4", "did you mean `subnets`"][..]),
         ("[networks.z]\nsubnets = '10.2.0.0/25'", &["stdin, line 3: network z: ", "overlaps 10.2.0.0/24"]),
         ("[networks.z]\nsubnets = '10.99.0.0/24'\n[services.a]\nnetworks = 'z'", &["this host's route"]),
-        (&long_label, &["too long"]),
+        (&long_label, &["too large"]),
         (
             "[networks.red]\nvni = 7001\nencrypted = true\nsubnets = '10.3.0.0/24'",
             &["in place: vni from 7000 to 7001, encrypted from false to true, the removal of subnet 10.1.0.0/24"],
         ),
         ("[services.a]\nnetworks = 'rde'\n[services.db]\nnetworks = 'red'", &["no network \"rde\"", "endpoint db"]),
-        ("[[rules]]\nsubject = 'db'\ndeny = 'any'", &["line 3: rules of db: ", "a label"]),
-        ("[services.a]\nnetworks = 'good'\npublish = '8080:80'", &["port 8080/tcp is published by"]),
+        ("[[rules]]\nsubject = 'db'\ndeny = 'any'", &["line 3: rules of db: ", "a container label"]),
+        ("[services.a]\nnetworks = 'good'\npublish = '8080:80'", &["port 8080/tcp is already published by"]),
         (
             "[networks.z]\nsubnets = '10.3.0.0/30'\n[services.a]\nnetworks = 'z'\n[services.b]\nnetworks = 'z'",
             &["service b: no address is free"],

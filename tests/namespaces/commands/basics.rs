@@ -144,7 +144,7 @@ fn the_doctor_without_root_does_not_blame_the_daemon_for_its_ports() {
     assert!(stranger.starts_with("vxmesh may work here: run the command as root"), "{stranger}");
     wait_until("a member of the socket's group learns who has the ports", || {
         let member = doctor(&host, 0);
-        member.starts_with("vxmesh may work here") && member.matches("the daemon has it").count() == 3
+        member.starts_with("vxmesh may work here") && member.matches("used by the daemon").count() == 3
     });
 
     host.terminate();
@@ -174,7 +174,7 @@ fn further_attaches_take_the_next_free_interface() {
     };
     assert_eq!([attach(&host, "a"), attach(&host, "b")], ["eth0", "eth1"]);
     let again = host.try_line(&format!("attach b --netns {}", container.name()));
-    assert!(again.err.contains("has an interface eth1 on network b already"), "{again:?}");
+    assert!(again.err.contains("already has an interface eth1 on network b"), "{again:?}");
 
     // A free eth0 is taken also on a network that the container is on.
     let other = Netns::new("other");
@@ -233,5 +233,5 @@ fn a_name_that_no_member_takes_is_refused_at_the_first_start_only() {
     daemon.args(["--name", "h2\n", "--advertise", "127.0.0.1"]);
     daemon.arg("--data-dir").arg(directory.path().join("data")).arg("--socket").arg(directory.path().join("sock"));
     let refused = ns.enter(|| Output::of(&mut daemon));
-    assert!(refused.code == Some(78) && refused.err.contains("cannot be the name of a host"), "{refused:?}");
+    assert!(refused.code == Some(78) && refused.err.contains("is not a valid host name"), "{refused:?}");
 }

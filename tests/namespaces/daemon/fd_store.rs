@@ -113,7 +113,7 @@ fn a_query_that_is_upstream_at_sigterm_gets_its_answer() {
         let client = ask_once(&app.ns, "outside.test");
         let mut query = [0; 512];
         let (length, daemon) = resumed(|| upstream.recv_from(&mut query)).unwrap();
-        let endings = || host.log().matches("ending; endpoints stay").count();
+        let endings = || host.log().matches("shutting down; endpoints are kept").count();
         let before = endings();
         kill(host.pid(), Signal::SIGTERM).unwrap();
         wait_until_no_backoff("the daemon begins to end", || endings() > before);

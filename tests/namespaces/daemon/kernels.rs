@@ -150,7 +150,7 @@ fn on_linux_4_4_containers_of_two_hosts_talk_also_after_a_restart() {
     assert_has(&missing(&pair.b), both);
     assert_has(&missing_for_doctor(&pair.a, old.path()), &format!("{both} threaded-napi io-uring"));
     let refused = pair.a.try_line(&format!("attach red --netns /proc/{}/ns/uts", pair.a.pid()));
-    assert!(refused.err.contains("is no network namespace"), "{}", refused.err);
+    assert!(refused.err.contains("is not a network namespace"), "{}", refused.err);
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn containers_go_on_sending_if_the_next_daemon_is_refused_bpf() {
         // The others may still have the redirection of the daemon before.
         let late = Netns::new("late");
         host.attach("red", &late, "");
-        assert!(host.ok("status --all").contains("containers cannot listen at 0.0.0.0:53"));
+        assert!(host.ok("status --all").contains("containers cannot listen on 0.0.0.0:53"));
         // The doctor itself may load BPF programs.
         assert_has(&missing_for_doctor(&host, binary().into()), "bpf-queue-limit bpf-sk-lookup");
         host.ok(&format!("detach {}", late.name()));
@@ -245,7 +245,7 @@ fn a_daemon_with_user_runs_without_seccomp_and_landlock_and_says_so() {
     host.attach("red", &web, "");
     web.ping(host.attach("red", &db, "").addresses[0].addr());
     let page = || host.try_line("status --all").out;
-    wait_until("status has the problem", || page().contains("runs without its seccomp filter"));
+    wait_until("status has the problem", || page().contains("is running without its seccomp filter"));
     assert!(page().lines().any(|line| line.contains("Landlock") && line.contains("off: ")), "{}", page());
 }
 

@@ -46,8 +46,8 @@ fn sighup_applies_what_can_change_and_names_the_rest() {
     wait_until("there is a flow log", || flow_log.exists());
     fs::rename(&flow_log, dir.path().join("rotated")).unwrap();
     hang_up(&host);
-    wait_until("the log has the new level", || host.log().contains("log-level are applied"));
-    assert!(host.log().contains("SIGHUP cannot change data-port:"), "{}", host.log());
+    wait_until("the log has the new level", || host.log().contains("SIGHUP: reloaded"));
+    assert!(host.log().contains("(SIGHUP) cannot change data-port:"), "{}", host.log());
     assert_eq!(host.status().underlay.port, 4789);
     wait_until("the flow log is back", || flow_log.exists());
     assert_eq!(dns::data(&container, "example.org"), [ELSEWHERE]);
@@ -85,7 +85,7 @@ fn status_has_a_note_while_the_file_differs_from_the_settings_in_force() {
     let mut host = Host::start(ns, Family::V4.vtep(1), &["--config", config.to_str().unwrap(), "--data-port", "8472"]);
     let status = |host: &Host| host.api("GET", "/v1/status", &Value::Null).body;
     let note =
-        |key: &str, remedy: &str| format!("the change of {key} in {} is not in force: {remedy}", config.display());
+        |key: &str, remedy: &str| format!("the change to {key} in {} has not been applied: {remedy}", config.display());
 
     // The flag overrides data-port.
     fs::write(&config, "data-port = 4790\nbig-tcp = 'off'\nlog-level = 'warn'").unwrap();

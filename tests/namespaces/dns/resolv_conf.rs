@@ -145,7 +145,8 @@ fn any_file_can_be_given() {
     let attach = format!("attach red --netns {} --resolv-conf", container.name());
     let before = daemon_user().map(|_| "nameserver 192.0.2.1\n".to_owned());
     if let Some(text) = &before {
-        for (path, words) in [(&file, "makes none outside"), (&dir.path().join("other"), "named resolv.conf")] {
+        for (path, words) in [(&file, "cannot create files outside"), (&dir.path().join("other"), "named resolv.conf")]
+        {
             let refused = host.try_line(&format!("{attach} {}", path.display()));
             assert!(refused.code == Some(1) && refused.err.contains(words), "{refused:?}");
         }
@@ -160,7 +161,7 @@ fn any_file_can_be_given() {
     let directory = dir.path().join("etc/resolv.conf");
     fs::create_dir_all(&directory).unwrap();
     let refused = host.try_line(&format!("{attach} {}", directory.display()));
-    assert!(refused.code == Some(1) && refused.err.contains("no regular file"), "{refused:?}");
+    assert!(refused.code == Some(1) && refused.err.contains("not a regular file"), "{refused:?}");
 }
 
 #[test]

@@ -198,14 +198,14 @@ fn containers_of_several_hosts_have_one_port() {
         }
     }
     let shown = lab.hosts[0].ok(&format!("endpoint inspect {} --format table", containers[1].name()));
-    let led = format!("the port leads to endpoint {}", containers[0].name());
+    let led = format!("the port forwards to endpoint {}", containers[0].name());
     assert!(shown.contains(&led), "{shown}");
     for problem in lab.hosts.iter().flat_map(|host| host.status().problems) {
         assert!(!problem.what.contains("8080"), "{problem:?}");
     }
     let second = Netns::new("box");
     let taken = lab.hosts[0].try_line(&format!("attach red --netns {} {options}", second.name()));
-    assert!(taken.err.contains("is published by endpoint"), "{}", taken.err);
+    assert!(taken.err.contains("is already published by endpoint"), "{}", taken.err);
     lab.hosts[0].ok(&format!("detach {} --drain 0", containers[0].name()));
     let _mirror = AddressMirror::start(&containers[1]);
     [1, 2, 3].into_iter().for_each(|host| answers(&lab, at(host, 8080)));
@@ -271,9 +271,10 @@ fn service_ls_names_the_program_that_has_the_port() {
     let container = lab.container(0, "--service web");
     let _mirror = AddressMirror::start(&container);
     answers(&lab, at(2, 8080));
-    let holder = format!("(process {}) has it", std::process::id());
-    wait_until("the list names the program", || lab.hosts[0].ok("service ls").contains(&holder));
-    assert!(!lab.hosts[1].ok("service ls").contains("has it"));
+    let holder = format!("(process {})", std::process::id());
+    let names_holder = |line: &str| line.contains("it is in use by ") && line.contains(&holder);
+    wait_until("the list names the program", || lab.hosts[0].ok("service ls").lines().any(names_holder));
+    assert!(!lab.hosts[1].ok("service ls").contains("is in use by"));
 }
 
 #[test]

@@ -311,7 +311,7 @@ fn ports_without_descriptors_are_named_and_take_no_egress() {
     host.attach("red", &client, "");
     host.attach("red", &relay, "--publish 20000-20599:80-679/udp");
     let _mirrors = [&outside, &relay].map(AddressMirror::start);
-    wait_named(&host, "ports_closed", &["-20599/udp", "1024 files"]);
+    wait_named(&host, "ports_closed", &["-20599/udp", "1024 open files"]);
     let away = SocketAddr::new(Fabric::vtep(OUTSIDE), PORT);
     for _ in 0..10 {
         see(&client, away).unwrap();

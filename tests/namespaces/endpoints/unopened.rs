@@ -93,7 +93,7 @@ fn a_confined_daemon_with_few_files_keeps_no_rings_for_more_workers() {
     let mut host = one_host();
     host.arguments = vec!["--user=nobody".to_owned(), "--workers=3".to_owned()];
     restart_within(&mut host, "-n");
-    assert!(host.log().contains("one worker runs instead of 3"), "{}", host.log());
+    assert!(host.log().contains("running one worker instead of 3"), "{}", host.log());
 
     let descriptors = fs::read_dir(format!("/proc/{}/fd", host.pid())).unwrap();
     let targets = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());

@@ -51,9 +51,10 @@ fn a_closed_gossip_port_is_named_by_the_join_and_on_both_hosts() {
     wait_until("the probes have failed", || {
         hosts[1].nodes().iter().any(|node| node.data.as_ref().is_some_and(|d| d.silent.is_some()))
     });
-    let problems = hosts.each_ref().map(|host| wait_only(host, "unreached_gossip_blocked", &["UDP 7946"]));
+    let problems = hosts.each_ref().map(|host| wait_only(host, "unreached_gossip_blocked", &["UDP port 7946"]));
     for host in &hosts {
-        assert!(!host.log().contains("UDP 4789"), "{}", host.log());
+        let log = host.log();
+        assert!(!log.contains("UDP port 4789") && !log.contains("reaching port 4789"), "{log}");
     }
     assert!(!hosts[1].log().contains("node rm"));
     fabric.heal();
@@ -67,7 +68,7 @@ fn a_gossip_port_that_closes_later_is_named_although_tcp_keeps_the_hosts_up() {
     let hosts: [Host; 2] = fabric.cluster();
     fabric.without_gossip();
     for host in &hosts {
-        wait_only(host, "unreached_gossip_blocked", &["UDP 7946"]);
+        wait_only(host, "unreached_gossip_blocked", &["UDP port 7946"]);
     }
 }
 
@@ -78,7 +79,7 @@ fn another_data_port_is_refused_at_the_join_and_named_after_a_restart() {
     let [first, mut second]: [Host; 2] = fabric.cluster();
     let other = ["--data-port", "4790"];
     let third = Host::start(fabric.plug(3), Fabric::vtep(3), &other);
-    assert_refused(&try_join(&third, &first, "10.99.0.1"), "data port 4789 and this host 4790");
+    assert_refused(&try_join(&third, &first, "10.99.0.1"), "data port 4789, but this host uses 4790");
     assert_eq!(first.nodes().len(), 2);
     second.terminate();
     second.arguments = other.map(str::to_owned).into();
@@ -93,8 +94,8 @@ fn a_join_names_advertise_if_it_was_forgotten() {
     let fabric = Fabric::new();
     let [mut first, second] = [1, 2].map(|n| Host::start(vagrant(&fabric, n), AUTOMATIC, &[]));
     // The first is the address that `cluster token` prints.
-    assert_refused(&try_join(&second, &first, "10.0.2.15:7946"), "of this host itself");
-    assert_refused(&try_join(&second, &first, "10.99.0.1"), "this address for --advertise");
+    assert_refused(&try_join(&second, &first, "10.0.2.15:7946"), "one of this host's own addresses");
+    assert_refused(&try_join(&second, &first, "10.99.0.1"), "this address as --advertise");
     first.terminate();
     first.vtep = Fabric::vtep(1);
     first.restart();

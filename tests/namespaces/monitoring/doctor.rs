@@ -58,10 +58,11 @@ fn the_doctor_names_who_has_a_port() {
         (udp, TcpListener::bind(("0.0.0.0", gossip)).unwrap())
     });
     let ports = doctor(&ns)["ports"].clone();
-    let this = format!("(process {}) has it", std::process::id());
+    let this = format!("(process {})", std::process::id());
     for taken in [&ports[0], &ports[2]] {
         assert_eq!(taken["free"], false);
-        assert!(taken["why"].as_str().unwrap().ends_with(&this), "{taken}");
+        let why = taken["why"].as_str().unwrap();
+        assert!(why.contains("it is in use by ") && why.ends_with(&this), "{taken}");
     }
     assert_eq!(ports[1]["free"], true);
 }

@@ -43,7 +43,7 @@ fn events_are_followed_until_the_daemon_ends() {
 
     let last = events_of(host.api("GET", "/v1/events", &Value::Null).body).pop().unwrap();
     lab.hosts[0].terminate();
-    assert!(events.next().unwrap().message.starts_with("ending"));
+    assert!(events.next().unwrap().message.starts_with("shutting down"));
     assert_eq!(events.next(), None);
     follower.wait().unwrap();
 
@@ -91,7 +91,7 @@ fn every_host_shows_the_events_of_all() {
     wait_down(&hosts[1], &hosts[2]);
     let output = hosts[0].vx(&["events"]);
     assert!(output.ok() && is_told(&output.out, &names[1], "joined a cluster"), "{output:?}");
-    let missing = format!("warning: no events of {}: ", names[2]);
+    let missing = format!("warning: cannot get events from {}: ", names[2]);
     assert!(output.err.starts_with(&missing) && output.err.lines().count() == 1, "{output:?}");
     // Other hosts come and go while events are followed.
     hosts[2].restart();

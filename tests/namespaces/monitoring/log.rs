@@ -56,7 +56,7 @@ fn the_log_tells_of_members_keys_and_the_token() {
 
     hosts[0].ok("cluster token --rotate");
     hosts[0].ok("cluster rotate-key");
-    wait_line(&hosts[1], "info", "new token to join", ("by", &first));
+    wait_line(&hosts[1], "info", "new join token", ("by", &first));
     wait_line(&hosts[1], "info", "new key for control traffic", ("number", "2"));
 
     // With -v: ranges, tables of other hosts, handshakes.
@@ -66,10 +66,10 @@ fn the_log_tells_of_members_keys_and_the_token() {
     wait_line(&hosts[0], "debug", "subnets allocated", ("network", "red"));
     // A host may get its first addresses without asking, but no VNIs.
     hosts[1].ok("network create blue");
-    wait_line(&hosts[0], "debug", "gave a share of the VNIs", node(&second));
-    wait_line(&hosts[1], "debug", "got a share of the VNIs", node(&first));
+    wait_line(&hosts[0], "debug", "handed over a share of the VNIs", node(&second));
+    wait_line(&hosts[1], "debug", "received a share of the VNIs", node(&first));
     wait_line(&hosts[1], "debug", "changed entries: ", node(&first));
-    wait_line(&hosts[0], "debug", "handshake 1 done", node(&second));
+    wait_line(&hosts[0], "debug", "handshake 1 completed", node(&second));
 
     hosts[2].ok("cluster leave");
     wait_line(&hosts[0], "info", "node left", node(&third));

@@ -141,7 +141,7 @@ fn the_taps_of_the_host_and_of_the_edge_process_are_named_when_they_overflow() {
     // The edge process would coalesce datagrams of one client and length, and its own receive buffer must not overflow.
     let client = bind(&outside, "0.0.0.0:0");
     let sent = || host.ns.snmp("UdpInDatagrams");
-    is_named(&host, "overload", "overload_within", &["the outside"], || {
+    is_named(&host, "overload", "overload_within", &["external hosts"], || {
         kill(host.pid(), Signal::SIGSTOP).unwrap();
         for _ in 0..100 {
             let before = sent();

@@ -146,8 +146,8 @@ fn a_closed_data_port_is_a_problem_on_both_hosts() {
         for (way, code_at_second) in [(Some((1, 2)), "data_port_closed_from"), (None, "data_port_closed_to")] {
             pair.fabric.close_udp(4789, way);
             let problems = [
-                wait_named(&pair.hosts[0], "data_port_closed_to", &["UDP 4789", second]),
-                wait_named(&pair.hosts[1], code_at_second, &["UDP 4789", first]),
+                wait_named(&pair.hosts[0], "data_port_closed_to", &["UDP traffic", "port 4789", second]),
+                wait_named(&pair.hosts[1], code_at_second, &["UDP traffic", "port 4789", first]),
             ];
             assert!(pair.paths()[0].starts_with("none for "), "{:?}", pair.paths());
             let ping = pair.hosts[0].vx(&["ping", second]);

@@ -45,7 +45,7 @@ fn a_report_has_the_state_of_a_host_and_no_secret_also_without_a_daemon() {
         kill(host.pid(), Signal::SIGHUP).unwrap();
     };
     reload("data-port = 9000\ndns = ['10.99.0.2']");
-    wait_until("the file is read again", || host.log().contains("log-level are applied"));
+    wait_until("the file is read again", || host.log().contains("SIGHUP: reloaded"));
     // Problems and events quote the line.
     reload(&format!("name = {token}"));
     wait_named(&host, "config_refused", &[]);

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use super::{assert_leads_to, can_run, path, restart_with, try_join, wait_ok};
+use super::{assert_leads_to, blames_data_port, can_run, path, restart_with, try_join, wait_ok};
 use support::cluster::{all_ping, container};
 use support::host::AUTOMATIC;
 use support::internet::{Internet, NatKind};
@@ -23,7 +23,7 @@ fn two_homes_with_one_private_address_work_through_a_server() {
     restart_with(&mut home, &["--behind-nat"]);
     assert!(home.ok("cluster token").contains("vxmesh cluster invite"));
     let joined = try_join(&home, &server);
-    assert!(joined.ok() && !joined.err.contains("does not"), "{joined:?}");
+    assert!(joined.ok() && !joined.err.contains("does not") && !joined.err.contains("is blocked"), "{joined:?}");
     assert!(home.ok("cluster token").contains(&server.vtep.to_string()));
     let other = routers[1].hidden_member(2, &server);
     wait_members(&[&server, &home, &other]);
@@ -83,7 +83,7 @@ fn a_hidden_host_takes_the_clusters_family_and_verifies_its_encryption() {
     let [here, there] = [&server, &home].map(|host| container(host, "app", ""));
     all_ping(&[&here, &there]);
     for host in [&server, &home] {
-        assert!(host.ok("network verify app").contains("not tried behind NAT"));
+        assert!(host.ok("network verify app").contains("not tested behind NAT"));
     }
     server.ok(&format!("detach {}", there.name()));
 }
@@ -131,9 +131,9 @@ fn a_very_narrow_line_carries_transfers_and_is_no_closed_port() {
     transfer(&here.ns, &there.ns, there.ip, 1 << 20);
     transfer(&there.ns, &here.ns, here.ip, 1 << 20);
     let ping = home.try_line(&format!("ping {}", server.ns.name()));
-    assert!(ping.out.contains(" of 1500 bytes") && ping.err.contains("use smaller ones"), "{ping:?}");
+    assert!(ping.out.contains(" of 1500 bytes") && ping.err.contains("use smaller packets"), "{ping:?}");
     wait_ok(&[&server, &home]);
-    assert!(!home.log().contains("UDP 4789") && !server.log().contains("UDP 4789"));
+    assert!(!blames_data_port(&home) && !blames_data_port(&server));
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn blocked_udp_and_the_lack_of_a_public_member_are_named() {
     let (mut server, router) = (internet.host(1), internet.router(2, NatKind::TcpOnly));
     let home = router.host(2, &["--behind-nat"]);
     let joined = try_join(&home, &server);
-    assert!(joined.ok() && joined.err.contains("let UDP out"), "{joined:?}");
+    assert!(joined.ok() && joined.err.contains("allow outgoing UDP"), "{joined:?}");
     for host in [&home, &server] {
         wait_named(host, "unreached_link_blocked", &[]);
         assert!(!host.has_problem("*", &["node rm"]));
@@ -164,7 +164,10 @@ fn a_join_advises_a_restart_if_the_file_has_the_key_already() {
     let home = router.host(2, &["--config", config.to_str().unwrap()]);
 
     std::fs::write(&config, "behind-nat = true").unwrap();
-    wait_until("the daemon has read the file", || home.ok("status").contains("the change of behind-nat"));
+    wait_until("the daemon has read the file", || home.ok("status").contains("the change to behind-nat"));
     let refusal = try_join(&home, &server).err;
-    assert!(refusal.contains("is not in force: restart the daemon") && !refusal.contains("--behind-nat"), "{refusal}");
+    assert!(
+        refusal.contains("has not been applied: restart the daemon") && !refusal.contains("--behind-nat"),
+        "{refusal}"
+    );
 }

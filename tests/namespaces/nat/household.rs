@@ -44,10 +44,10 @@ fn a_home_invites_its_first_server_and_replaces_it() {
     drop(stranger);
     let (mut first, _file) = waiting_host(&internet, 1, &home.token(), &["--name", "server"]);
     wait_named(&first, "cluster_awaited", &["`vxmesh cluster invite HOST`"]);
-    assert!(first.try_line("cluster init").err.contains("must not set up a second one"));
+    assert!(first.try_line("cluster init").err.contains("will not set up a second one"));
     for _ in 0..2 {
         let invited = home.try_line(&format!("cluster invite {}", first.vtep));
-        assert!(invited.out.contains("one of 2 nodes") && !invited.err.contains("warning"), "{invited:?}");
+        assert!(invited.out.contains("which has 2 hosts") && !invited.err.contains("warning"), "{invited:?}");
     }
     let other = routers[1].hidden_member(3, &first);
     wait_settled(&[&home, &first, &other]);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use vxmesh::api::Node;
 
-use super::{can_run, path, wait_ok};
+use super::{blames_data_port, can_run, path, wait_ok};
 use support::cluster::{Container, container};
 use support::faulty_cable::Faults;
 use support::host::{AUTOMATIC, Host};
@@ -208,7 +208,7 @@ fn requests_between_hidden_hosts_on_far_and_lossy_lines_are_answered() {
     // TCP doubles its timeout with each loss of a segment, so no limit holds for all requests.
     assert!((0..10).filter(is_answered).count() >= 9);
     for host in [&server, &laptop, &nas] {
-        assert!(!host.log().contains("UDP 4789"), "{}", host.log());
+        assert!(!blames_data_port(host), "{}", host.log());
     }
 }
 
@@ -231,6 +231,6 @@ fn a_hidden_host_behind_five_seconds_of_queue_is_slow() {
     cable.set(Faults::default());
     wait_ok(&[&server, &home]);
     for host in [&server, &home] {
-        assert!(!host.log().contains("UDP 4789"), "{}", host.log());
+        assert!(!blames_data_port(host), "{}", host.log());
     }
 }

@@ -64,3 +64,9 @@ fn assert_leads_to(client: &Netns, at: SocketAddr, server: &Container) {
     stream.read_exact(&mut greeting).unwrap();
     assert_eq!(&greeting, b"hello");
 }
+
+/// Whether the host's log reports that UDP to or from the data port is blocked.
+fn blames_data_port(host: &Host) -> bool {
+    let log = host.log();
+    ["UDP 4789", "UDP port 4789", "reaching port 4789"].iter().any(|words| log.contains(words))
+}

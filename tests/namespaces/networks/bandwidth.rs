@@ -40,7 +40,7 @@ fn tcp_reaches_a_containers_rates_and_no_more_also_after_a_restart() {
     assert!(refused.err.contains("such as 50mbit"), "{}", refused.err);
     let in_bytes = Netns::new("bytes");
     let warned = pair.a.try_line(&format!("attach web --netns {} --ip 10.1.0.9 --rate-out 5Mbps", in_bytes.name()));
-    assert!(warned.ok() && warned.err.contains("counts bytes, as in tc, and so means 40mbit"), "{}", warned.err);
+    assert!(warned.ok() && warned.err.contains("is in bytes per second (as in tc), which is 40mbit"), "{}", warned.err);
 
     attach_known(&pair.a, "web", &slow, "--ip 10.1.0.2 --rate 40mbit --rate-in 24mbit", &[&pair.b]);
     attach_known(&pair.a, "web", &near, "--ip 10.1.0.3", &[&pair.b]);
@@ -89,11 +89,11 @@ fn a_flood_above_the_rate_is_counted_and_holds_nobody_up() {
     assert_eq!(host.status().problems, []);
 
     // `one` has a rate too, and stays below it.
-    let note = format!("{} is held back by its own rate, 1kbit out", slow.name());
+    let note = format!("{} is being throttled by its rate limit, 1kbit out", slow.name());
     let (from, to) = (format!("explain {} 10.1.0.3", slow.name()), format!("explain {} 10.1.0.2", one.name()));
     for line in ["status", "top", &from, &to] {
         let output = host.try_line(line);
         let said = output.out + &output.err;
-        assert!(said.contains(&note) && said.matches("held back").count() == 1, "{line}: {said}");
+        assert!(said.contains(&note) && said.matches("being throttled").count() == 1, "{line}: {said}");
     }
 }

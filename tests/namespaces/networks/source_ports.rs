@@ -81,11 +81,11 @@ fn reserved_ports_stay_free_even_if_no_other_is_left() {
     reserve(&pair.a, "32768-65535");
     pair.a.restart();
     assert_eq!(source_ports(&pair.a), BTreeSet::new());
-    assert!(pair.a.ok("status --all").contains("16 of 16 source ports are missing"));
+    assert!(pair.a.ok("status --all").contains("16 of 16 source ports are unavailable"));
     transfer(&far, &near, ip(9), 1 << 20);
     wait_until("probes arrive too", || pair.a.vx(&["ping", pair.b.ns.name()]).ok());
 
     reserve(&pair.a, "\n");
     wait_until("the source ports are back", || source_ports(&pair.a).len() == 17);
-    assert!(!pair.a.ok("status --all").contains("source ports are missing"));
+    assert!(!pair.a.ok("status --all").contains("source ports are unavailable"));
 }

@@ -51,7 +51,10 @@ fn silent_hosts_are_named_and_updates_on_both_sides_of_a_cut_hold() {
     wait_network("red", &[&b]);
     fabric.without_calls();
     let created = a.try_line("network create blue");
-    assert!(created.ok() && created.err.contains(&format!("without the routes of {}", b.ns.name())), "{created:?}");
+    assert!(
+        created.ok() && created.err.contains(&format!("without checking the routes of {}", b.ns.name())),
+        "{created:?}"
+    );
     fabric.cut(&[2]);
     a.ok("network update red --subnet 10.250.0.0/24");
     (0..12).for_each(|n| _ = b.ok(&format!("network update red --label build={n}")));

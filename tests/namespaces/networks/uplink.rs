@@ -147,7 +147,7 @@ fn the_queues_step_aside_while_the_host_itself_fills_the_line() {
         wait_until("the flood is queued", || note(a).contains(line.near.name()));
 
         with_flood(&a.ns, b.vtep, || {
-            wait_until("status says so", || note(a).contains("without fair queues"));
+            wait_until("status says so", || note(a).contains("without fair queueing"));
             // The host's socket buffer is a fifth of that.
             wait_until("the container has most of the FIFO", || kernel_backlog(a) > 1_000_000);
         });
@@ -176,7 +176,7 @@ fn the_queues_are_switched_off_and_on_by_a_reload() {
     };
 
     assert_eq!(in_force(), "144mbit");
-    assert!(host.log().contains("uplink: \"18Mbps\" counts bytes"), "{}", host.log());
+    assert!(host.log().contains("uplink: \"18Mbps\" is in bytes per second"), "{}", host.log());
 
     with_flood(&line.near, line.far_address, || {
         wait_until("the flood is queued", || host.drops("uplink-full") > 0);
@@ -227,7 +227,7 @@ fn a_limit_holds_behind_a_router_only_and_follows_a_reload() {
     assert!(is_unshaped(&near));
     fs::write(&config, "").unwrap();
     kill(home.pid(), Signal::SIGHUP).unwrap();
-    wait_until("the file is read again", || home.log().contains("are applied"));
+    wait_until("the file is read again", || home.log().contains("SIGHUP: reloaded"));
     assert!(is_unshaped(&far));
 }
 

@@ -43,7 +43,7 @@ fn rules_are_changed_listed_and_checked_on_any_host() {
     expect(&a, "policy suggest wbe", 1, "there is no container");
 
     // The command returns once the other host has the rules.
-    expect(&b, "policy allow web https://PyPI.org./,*.github.com db:5432", 0, "may now begin only");
+    expect(&b, "policy allow web https://PyPI.org./,*.github.com db:5432", 0, "may now open only");
     expect(&b, "policy deny team=video 203.0.113.7/24:25", 0, "203.0.113.0/24:25");
     let own = ["*.github.com", "pypi.org:443/tcp", "db:5432"].map(|target| format!("container:web allow {target}"));
     let shown = listed(&a, "web");
@@ -61,9 +61,9 @@ fn rules_are_changed_listed_and_checked_on_any_host() {
     }
     expect(&a, "policy check api db", 0, "api -> db:5432/tcp is allowed");
     expect(&a, "policy check --ingress db 198.51.100.7:5432", 1, "198.51.100.7 -> db:5432/tcp is refused");
-    expect(&a, "policy check red example.org", 0, "no rule closes it");
-    expect(&a, "policy allow --dry-run api dbb", 0, "nothing is called dbb yet");
-    expect(&a, "policy check api example.org", 0, "would be refused");
+    expect(&a, "policy check red example.org", 0, "no rule blocks it");
+    expect(&a, "policy allow --dry-run api dbb", 0, "nothing is named dbb yet");
+    expect(&a, "policy check api example.org", 0, "would otherwise be refused");
 
     // A service is known by its name before it has backends.
     a.ok("service create shop --network red");
@@ -76,7 +76,7 @@ fn rules_are_changed_listed_and_checked_on_any_host() {
     expect(&a, "policy allow web a.org db:99999", 2, "1 to 65535");
     expect(&a, "policy allow wbe a.org", 1, "there is no container, service or network \"wbe\"");
     expect(&a, "policy rm web db:5432 a.org", 1, "no rule of its own for a.org");
-    expect(&a, "network create blue --deny-ingress evil.org", 1, "does not come with one");
+    expect(&a, "network create blue --deny-ingress evil.org", 1, "clients cannot be matched by domain");
     assert_eq!((listed(&a, "web"), a.networks().len()), (shown, 1));
 
     let id = a.ok("policy ls team=video -q");
@@ -135,7 +135,7 @@ fn every_command_says_what_it_has_opened_and_which_names_are_unknown() {
         std::fs::write(file.path(), text).unwrap();
         expect(&host, &format!("apply -f {} {options}", file.path().display()), 0, words);
     };
-    let (job, typo) = (Netns::new("job"), "nothing is called all yet");
+    let (job, typo) = (Netns::new("job"), "nothing is named all yet");
     expect(&host, "network create ci --subnet 10.1.0.0/24 --deny all", 0, typo);
     host.ok("service create jobs --network ci");
     expect(&host, &format!("attach ci --name job --netns {} --service jobs --deny all", job.name()), 0, typo);
@@ -144,18 +144,18 @@ fn every_command_says_what_it_has_opened_and_which_names_are_unknown() {
     }
 
     host.ok("policy allow jobs pypi.org:443");
-    expect(&host, "service rm jobs", 0, "service:jobs has no allow rule left, so it is open again");
-    apply("[[rules]]\nsubject = 'ci'\nallow = ['a.org', 'b.org']", "", "network:ci may now begin only");
+    expect(&host, "service rm jobs", 0, "service:jobs has no allow rules left, so it is open again");
+    apply("[[rules]]\nsubject = 'ci'\nallow = ['a.org', 'b.org']", "", "network:ci may now open only");
     apply("[[rules]]\nsubject = 'ci'\nallow = 'a.org'", "--format json", "network:ci differs from the file");
-    apply("[networks.ci]", "--prune", "network:ci has no allow rule left, so it is open again");
+    apply("[networks.ci]", "--prune", "network:ci has no allow rules left, so it is open again");
     newcomer.ok("policy deny kind=job any");
     let join = format!("cluster join --token {} {}", host.token(), Fabric::vtep(1));
-    expect(&newcomer, &join, 0, "kind=job has lost \"deny any\"");
+    expect(&newcomer, &join, 0, "kind=job no longer has the rule \"deny any\"");
 
     // A preset is gone once it is given.
     expect(&host, "policy presets", 0, "pypi.org:443,files.pythonhosted.org:443");
     expect(&host, "policy allow ci @pip", 2, "@npm, @pypi");
-    apply("[[rules]]\nsubject = 'ci'\nallow = '@npm'", "", "network:ci may now begin only");
+    apply("[[rules]]\nsubject = 'ci'\nallow = '@npm'", "", "network:ci may now open only");
     expect(&host, "export", 0, "registry.npmjs.org:443");
     expect(&host, "policy rm ci @npm", 0, "open again");
 

@@ -311,7 +311,7 @@ fn after_a_crash_peers_are_answered_before_sockets_are_read_and_only_a_first_rul
     wait_until("the host answers its peer", are_all_up);
 
     let said = b.try_line(&format!("policy allow {} updates.example:443", db.name));
-    assert!(said.ok() && said.err.contains("is not confirmed by"), "{}", said.err);
+    assert!(said.ok() && said.err.contains("was not confirmed by"), "{}", said.err);
     client.expect_alive();
 
     tcp_table.release();

@@ -178,8 +178,8 @@ fn policy_check_agrees_with_the_packet_about_the_host_and_about_private_addresse
     sites.resolve("site.test", "203.0.113.5");
     for (target, ip, words) in [
         ("site.test", "203.0.113.5", "is allowed"),
-        ("lan.test", "192.168.77.5", "lan.test has the address 192.168.77.5"),
-        (HOST, HOST, "198.51.100.1 closed to containers: add it to `allow-egress`"),
+        ("lan.test", "192.168.77.5", "lan.test resolves to 192.168.77.5"),
+        (HOST, HOST, "blocks containers from reaching 198.51.100.1: add it to `allow-egress`"),
     ] {
         let said = sites.host.try_line(&format!("policy check box {target}:8000"));
         assert!(said.out.contains(words) && said.ok() == sites.connect(ip, 8000).is_ok(), "{said:?}");
@@ -197,8 +197,11 @@ fn a_way_around_the_rules_of_a_network_is_named_until_the_container_has_its_own(
     sites.host.ok("policy allow network:red site.test");
     sites.host.ok("network create back");
     sites.host.ok(&format!("attach back --netns {} --name box", sites.container.name()));
-    let problem =
-        support::problems::wait_named(&sites.host, "bypass_by_network", &["box", "on network red", "by network back"]);
+    let problem = support::problems::wait_named(
+        &sites.host,
+        "bypass_by_network",
+        &["box", "on network red", "through network back"],
+    );
     sites.host.ok("policy allow box any");
     support::problems::wait_over(&sites.host, &problem);
 }

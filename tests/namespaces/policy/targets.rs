@@ -67,7 +67,7 @@ fn a_rule_opens_one_port_of_the_host_to_one_container_while_it_lasts() {
     });
     expect_said(&sites, "policy check box host:8000", "is allowed");
     expect_said(&sites, &format!("policy check box [{HOST_V6}]:8000/udp"), "is allowed");
-    expect_said(&sites, "policy check box host:7946", "is a port of vxmesh");
+    expect_said(&sites, "policy check box host:7946", "is one of vxmesh's own ports");
     expect_said(&sites, "policy check other host:8000", "or allow host:8000");
     expect_said(&sites, &format!("explain other {HOST}:8000"), "or allow host:8000");
     expect_said(&sites, "policy suggest box", "allow box host:self:8000/udp");
@@ -83,7 +83,7 @@ fn a_rule_opens_one_port_of_the_host_to_one_container_while_it_lasts() {
         expect_icmp_error(udp, b"datagram");
     }
     sites.host.ok("policy allow network:red host:8000");
-    expect_said(&sites, &format!("explain box {HOST}:8000"), "which a rule opens");
+    expect_said(&sites, &format!("explain box {HOST}:8000"), "that is allowed by a rule");
     expect_said(&sites, "export", "host:self:8000");
 
     let script = format!("exec 2>/dev/null; : >/dev/tcp/{HOST}/8000; : >/dev/tcp/{HOST}/8001");
@@ -136,7 +136,7 @@ fn a_denied_name_stays_closed_at_a_shared_address_whatever_allows_it() {
         pass(&pair.1, &pair.0, b"the answer");
         pair
     });
-    expect_said(&sites, "policy deny box gist.hub.test", "now needs a name or a rule");
+    expect_said(&sites, "policy deny box gist.hub.test", "can now connect to an external address only if");
     expect_reset(&of_gist);
     pass(&of_api.0, &of_api.1, b"still there");
 
@@ -171,10 +171,10 @@ fn a_denied_name_stays_closed_at_a_shared_address_whatever_allows_it() {
     }
     // No server name tells the two names of this address apart.
     expect_icmp_error(&udp_client(&sites, shared[0], 5000), b"datagram");
-    expect_said(&sites, "policy check box 203.0.113.9:443", "shows no other name");
+    expect_said(&sites, "policy check box 203.0.113.9:443", "cannot tell which domain this connection is for");
 
     let script = "exec 2>/dev/null; for to in api.hub.test gist.hub.test 203.0.113.9; do : >/dev/tcp/$to/443; done";
     let said = summary(&sites, "--network red --deny gist.hub.test", script);
-    let parts = ["--allow any,203.0.113.9:443\n", "the rule \"deny gist.hub.test\" closes it\n"];
+    let parts = ["--allow any,203.0.113.9:443\n", "the rule \"deny gist.hub.test\" blocks it\n"];
     assert!(parts.iter().all(|part| said.contains(part)) && !said.contains("api"), "{said}");
 }

@@ -106,7 +106,7 @@ fn an_allowed_name_holds_for_its_address_in_the_hosts_file() {
     assert_others_are_closed(&lab, options);
 
     let denied = lab.run(USER, "--deny staging.test", "curl -s staging.test git.corp.test");
-    assert!(denied.out == "hello\n" && denied.err.contains("\"deny staging.test\" closes it"), "{denied:?}");
+    assert!(denied.out == "hello\n" && denied.err.contains("\"deny staging.test\" blocks it"), "{denied:?}");
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn nothing_is_advised_that_nobody_wants_or_that_would_not_help() {
         echo >/dev/udp/good.test/443";
     let output = lab.run(USER, "--allow good.test:80", script);
     assert_eq!(advice(&output), ["--allow other.test:443"], "{output:?}");
-    for part in ["reverse lookups", "wrong.test:80", "QUIC"] {
+    for part in ["reverse DNS lookups", "wrong.test:80", "QUIC"] {
         assert!(output.err.contains(part), "{part}: {output:?}");
     }
     assert_eq!(output.err.lines().count(), 4, "{output:?}");

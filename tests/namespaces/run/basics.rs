@@ -329,14 +329,14 @@ fn bad_input_is_one_sentence_and_starts_nothing() {
     need!(can_run());
     let lab = SandboxLab::new();
     let cases = [
-        ("vxmesh run --allow a:b:c -- touch ran", 125, "is no target"),
+        ("vxmesh run --allow a:b:c -- touch ran", 125, "is not a valid target"),
         ("vxmesh run --frobnicate -- touch ran", 125, "--frobnicate"),
         ("vxmesh run --allow any", 125, "the command is missing"),
-        ("vxmesh run -- touch ran", 125, "no rule is given"),
-        ("vxmesh run --allow :443 -- touch ran", 125, "its host is missing"),
-        ("vxmesh run --learn --keep-socket /etc/hosts -- touch ran", 125, "is no unix socket"),
+        ("vxmesh run -- touch ran", 125, "no rules were given"),
+        ("vxmesh run --allow :443 -- touch ran", 125, "the host is missing"),
+        ("vxmesh run --learn --keep-socket /etc/hosts -- touch ran", 125, "is not a unix socket"),
         ("vxmesh run --allow-file missing -- touch ran", 125, "cannot read missing"),
-        ("vxmesh run --allow-file /dev/zero -- touch ran", 125, "has over 1 MiB"),
+        ("vxmesh run --allow-file /dev/zero -- touch ran", 125, "is larger than 1 MiB"),
         ("(echo; echo a:b:c) >list; vxmesh run --allow-file list -- touch ran", 125, "list, line 2: "),
         ("vxmesh run --learn --allow-file /etc/list -- touch ran", 125, "cannot write to /etc/list"),
         ("vxmesh run --network blue -- touch ran", 125, "needs root"),

@@ -175,7 +175,7 @@ mod long {
         need!(can_upload());
         for_each_route("trap 'exit 0' TERM; echo $len; while :; do sleep 0.1; done", |upload| {
             kill(Pid::from_raw(upload.run.id().cast_signed()), Signal::SIGTERM).unwrap();
-            upload.assert_is_given_up("a signal cut the wait short");
+            upload.assert_is_given_up("a signal interrupted the transfer");
         });
     }
 

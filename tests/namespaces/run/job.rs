@@ -77,7 +77,7 @@ fn a_log_that_the_command_removes_is_made_again_and_no_link_is_followed() {
     }
 
     let output = lab.run(USER, options, "rm -r out; ln -s private out; curl -s a.test; true");
-    assert!(output.code == RUN_FAILED && output.err.contains("lacks refusals"), "{output:?}");
+    assert!(output.code == RUN_FAILED && output.err.contains("some refusals are missing"), "{output:?}");
     assert_eq!(read(&lab, "private/log"), "mine\n");
 }
 
@@ -110,5 +110,5 @@ fn an_empty_list_or_one_that_is_given_as_a_target_opens_nothing() {
     let empty = lab.run(USER, "--allow-file empty --deny other.test --fail-on-refusal", "curl -s good.test");
     assert_eq!((empty.code, &*empty.out), (REFUSED, ""), "{empty:?}");
     let mistaken = lab.run(USER, "--allow allow.list", "curl -s good.test");
-    assert!(mistaken.out.is_empty() && mistaken.err.contains("only --allow-file reads"), "{mistaken:?}");
+    assert!(mistaken.out.is_empty() && mistaken.err.contains("use --allow-file to read a file"), "{mistaken:?}");
 }

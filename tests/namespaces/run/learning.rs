@@ -94,7 +94,7 @@ impl Runner {
         self.set_list("");
         // The job stops at each of the host's two ports once.
         let mut runs = (0..3).map(|_| self.run(LEARN, job));
-        let learned = runs.find(|output| !output.err.contains("before learning again")).unwrap();
+        let learned = runs.find(|output| !output.err.contains("before you run --learn again")).unwrap();
         let case = format!("{:?}, {job}, with {:?}", self.features, self.list());
         assert!(learned.ok() && !learned.err.contains("left out"), "{case}: {learned:?}");
 

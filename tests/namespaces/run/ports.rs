@@ -55,17 +55,17 @@ fn a_bad_port_log_or_proxy_is_one_sentence_and_starts_nothing() {
     let _taken = ["127.0.0.1:5173", "[::1]:5180"].map(|address| lab.host.bind(|| TcpListener::bind(address)));
 
     let cases = [
-        ("vxmesh run --publish 5170-5175", "port 5173 of --publish is taken"),
-        ("vxmesh run --publish 5180", "port 5180 of --publish is taken"),
+        ("vxmesh run --publish 5170-5175", "port 5173 for --publish is in use"),
+        ("vxmesh run --publish 5180", "port 5180 for --publish is in use"),
         ("vxmesh run --publish 80", "needs root"),
         ("vxmesh run --publish 9-8", "the lower port first"),
-        ("vxmesh run --host-port 1-65535", "too many"),
-        ("vxmesh run --publish 8000 --allow localhost:8000", "in a circle"),
+        ("vxmesh run --host-port 1-65535", "cannot forward 65535 localhost ports"),
+        ("vxmesh run --publish 8000 --allow localhost:8000", "would create a loop"),
         ("vxmesh run --allow localhost", "needs a TCP port"),
         ("vxmesh run --learn --name job", "--network"),
         ("vxmesh run --learn --log /etc/refused", "cannot write to /etc/refused"),
         ("vxmesh run --learn --log /dev/full", "cannot write to /dev/full"),
-        ("https_proxy=socks5://proxy.test:1080 vxmesh run --learn", "$https_proxy names a proxy of the kind socks5://"),
+        ("https_proxy=socks5://proxy.test:1080 vxmesh run --learn", "$https_proxy is set to a socks5:// proxy"),
     ];
     for (start, part) in cases {
         let line = format!("{start} -- touch ran");

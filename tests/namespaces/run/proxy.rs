@@ -107,7 +107,7 @@ fn only_allowed_sites_answer_and_the_proxy_hears_of_no_other() {
     for part in [
         "refused: other.test:80 (proxy, 2 times). To allow it, add: --allow other.test:80\n",
         "refused: other.test:443 (proxy, 2 times). To allow it, add: --allow other.test:443\n",
-        "refused: far.test:443 (proxy, once): the tunnel shows no TLS server name",
+        "refused: far.test:443 (proxy, once): the tunnel has no TLS server name",
         "refused: far.test:8080 ",
         "refused: 203.0.113.5:80 ",
     ] {

@@ -249,7 +249,7 @@ fn the_daemon_and_its_helper_end_together() {
     host.restart();
     kill(host.helper().unwrap(), Signal::SIGKILL).unwrap();
     wait_until("the daemon ends", || host.has_ended());
-    assert!(host.log().contains("the root helper has ended"), "{}", host.log());
+    assert!(host.log().contains("the root helper exited"), "{}", host.log());
 }
 
 /// All that the thread tries is the test's own: it has a mount namespace with an empty /etc.
@@ -371,8 +371,8 @@ fn a_wrong_user_or_group_is_refused_with_status_78() {
     let as_root = || Command::new(binary());
     refuses(as_root(), "data", "--user=no-such-user", "there is no user \"no-such-user\"");
     refuses(as_root(), "data", "--socket-group=no-such-group", "there is no group \"no-such-group\"");
-    refuses(as_root(), ".", "--user=nobody", "a directory of its own");
-    refuses(as_user(dir.path(), user().gid.as_raw()), "data", "--user=nobody", "only root can become");
+    refuses(as_root(), ".", "--user=nobody", "a dedicated directory");
+    refuses(as_user(dir.path(), user().gid.as_raw()), "data", "--user=nobody", "only root can switch to");
 }
 
 #[test]

@@ -142,7 +142,7 @@ mod long {
                 wait_until_no_backoff("the container counts as slow", || {
                     let has_begun = running.is_finished();
                     silence = silence.max(victim.measure(MEASURED).unwrap().silence);
-                    has_begun && pair.a.log().contains("receives slowly")
+                    has_begun && pair.a.log().contains("slow receive path detected")
                 });
             });
             println!("{attack:?}: a container on {place} hears nothing for {silence:.0?}");

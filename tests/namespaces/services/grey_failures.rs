@@ -234,11 +234,11 @@ fn a_lossy_path_is_shown_and_its_backend_is_avoided() {
     wait_until("node ls shows it", || hosts[0].ok("node ls").contains("% lost"));
     wait_until("ping shows it", || {
         let pinged = hosts[0].try_line(&format!("ping {lossy}"));
-        pinged.out.contains("loss, there and back") && pinged.err.contains("loses packets")
+        pinged.out.contains("round-trip loss") && pinged.err.contains("loses packets")
     });
     wait_until("explain shows it", || {
         let explained = hosts[0].try_line(&format!("explain {} {}:80 --format json", client.name(), pages[1].name()));
-        explained.out.contains("% of all round trips")
+        explained.out.contains("% round-trip packet loss")
     });
     let metrics = hosts[0].metrics();
     assert!(metrics.contains(&format!("vxmesh_peer_loss_ratio{{peer=\"{lossy}\"}} 0.")), "{metrics}");

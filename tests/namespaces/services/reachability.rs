@@ -71,7 +71,7 @@ fn a_backend_behind_a_closed_data_port_gets_no_new_connection() {
     let client = client(&hosts);
     wait_backends([&hosts[0]], "shop", 2);
     fabric.close_udp(4789, Some((1, 3)));
-    assert_only(&hosts[0], &client, &pages[0], "do not arrive");
+    assert_only(&hosts[0], &client, &pages[0], "is not getting through");
     assert_eq!(shop(&hosts[1]).ready, 2, "the second host reaches both");
     fabric.heal();
     wait_backends([&hosts[0]], "shop", 2);
@@ -95,7 +95,7 @@ fn a_hanging_disk_does_not_stop_the_failover() {
     let kinds = Vec::from_iter(hosts[0].status().problems.into_iter().map(|problem| problem.kind));
     assert_eq!(kinds, ["disk"], "one cause is one problem");
     fabric.close_udp(4789, Some((1, 3)));
-    assert_only(&hosts[0], &client, &pages[0], "do not arrive");
+    assert_only(&hosts[0], &client, &pages[0], "is not getting through");
     assert!(hosts[0].status().problems.iter().any(|problem| problem.kind == "disk"), "the disk has not hung all along");
     disk.release();
     fabric.heal();

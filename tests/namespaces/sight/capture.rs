@@ -65,17 +65,17 @@ fn a_capture_of_an_encrypted_network_has_names_verdicts_and_readable_payload() {
     assert_eq!(segments.split("host-a/web/eth0|db|web|db > web: forwarded|").collect::<String>(), payload);
     assert_eq!(
         fields(&file, "tcp.dstport == 22 && !icmp", &["frame.packet_flags_direction", "frame.comment"]),
-        "0x00000002|web > 10.99.0.1: dropped: egress (the host keeps this destination closed (daemon --allow-egress))\n"
+        "0x00000002|web > 10.99.0.1: dropped: egress (the host blocks this destination (see daemon --allow-egress))\n"
     );
     assert!(Output::of(Command::new("tcpdump").arg("-nr").arg(&file)).out.contains(&format!(".{}", client.port())));
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 
     let line = printer.line_with("tcp [S]");
     assert!(line.ends_with(&format!(" web:{} > db:80: tcp [S], 0 bytes, forwarded", client.port())), "{line}");
-    assert!(hosts[1].ok("events --here").contains("capture begun   by=host-a   endpoint=db"));
+    assert!(hosts[1].ok("events --here").contains("capture started   by=host-a   endpoint=db"));
     let refused = hosts[1].try_line("capture web");
-    let sentence = "vxmesh: host host-a gives other hosts no frames of encrypted networks: capture on host-a, \
-                    or restart its daemon with --remote-capture all\n";
+    let sentence = "vxmesh: host host-a does not allow other hosts to capture frames on encrypted networks: \
+                    run the capture on host-a, or restart its daemon with --remote-capture all\n";
     assert_eq!((refused.code, &*refused.err), (Some(1), sentence));
     hosts[1].ok("detach db");
     printer.line_with("vxmesh: ");
@@ -101,11 +101,11 @@ fn super_frames_are_captured_whole_and_a_reader_that_stops_holds_up_nobody() {
     };
     let late = next("web");
     // On a very busy machine, the capture has ended meanwhile.
-    assert!(late.body["lost"].as_u64() > Some(0) || late.message().contains("nobody has read it"), "{late:?}");
+    assert!(late.body["lost"].as_u64() > Some(0) || late.message().contains("it was not read"), "{late:?}");
     if late.body["lost"].is_u64() {
         assert_eq!(hosts[0].counter("tap_big_writes"), 0, "a captured frame has its IP length");
     }
-    assert!(next("db").message().starts_with("the capture has ended"));
+    assert!(next("db").message().starts_with("the capture ended"));
 }
 
 #[test]
@@ -124,7 +124,8 @@ fn only_root_may_capture() {
     assert!(as_nobody(&["top"]).ok());
     for endpoint in ["web", "db"] {
         let refused = as_nobody(&["capture", endpoint, "-w", "-"]);
-        let sentence = "vxmesh: only root may capture packets, which show all that a container says: use sudo\n";
+        let sentence =
+            "vxmesh: only root can capture packets, because a capture reveals all of a container's traffic: use sudo\n";
         assert_eq!((refused.code, &*refused.out, &*refused.err), (Some(1), "", sentence));
     }
 }

@@ -67,17 +67,17 @@ fn a_filter_is_understood_or_refused_and_servers_outside_have_the_names_that_wer
     wait_until("the connections are too old", || flows(host, "--since 1s").is_empty());
     let slips = [
         ("--to bd", "\"bd\": did you mean db?"),
-        ("--from red", "give it with --network"),
+        ("--from red", "specify it with --network"),
         ("--network rde", "did you mean red?"),
         ("--to db:http", "write ports up to 65535"),
-        ("--to 10.1.0.0/33", "is not understood"),
+        ("--to 10.1.0.0/33", "invalid --to"),
         ("--protocol tpc", "write the protocol as"),
     ];
     for (filter, help) in slips {
         let refused = host.try_line(&format!("flows {filter}"));
         assert!(refused.code == Some(1) && refused.out.is_empty() && refused.err.contains(help), "{refused:?}");
     }
-    assert!(host.try_line("flows --to pypi.org").err.contains("warning: no container has the name pypi.org"));
+    assert!(host.try_line("flows --to pypi.org").err.contains("warning: no container is named pypi.org"));
     let reports: Vec<FlowReport> = json_lines(host, "flows --to db");
     assert_eq!(reports[0].workloads.source_workload.as_deref(), Some("shop-web"));
 
@@ -156,5 +156,5 @@ fn a_container_on_two_networks_has_one_name_and_its_capture_a_filter_and_a_snap_
     assert_eq!(packets, ["0 50 1042 7 api > db: forwarded", "1 50 1042 7 api > web: forwarded"]);
 
     assert_eq!([flows(host, "--from api").len(), flows(host, "--from api.front").len()], [4, 1]);
-    assert!(host.try_line("capture api.back --host bd").err.contains("--host \"bd\" is no container"));
+    assert!(host.try_line("capture api.back --host bd").err.contains("--host \"bd\" does not match a container"));
 }

@@ -174,7 +174,7 @@ fn followers_hear_of_lasting_and_of_ended_connections_with_the_names_of_their_ti
     lab.hosts[0].kill_9();
     wait_down(&lab.hosts[1], &lab.hosts[0]);
     let name = lab.hosts[0].ns.name();
-    follower.line_with(&format!("warning: without {name}: host {name} does not answer"));
+    follower.line_with(&format!("warning: no data from {name}: host {name} does not answer"));
     let table = lab.hosts[1].try_line("top");
     assert!(table.ok() && table.out.contains("\ndb ") && table.err.contains(name), "{table:?}");
 }

@@ -94,7 +94,7 @@ fn a_hundred_thousand_connections_take_bounded_memory_and_more_still_work() {
     crowd.add(&boxes[0], 100_000);
     crowd.gather(host, 100_000);
     assert_eq!(flows(host, "--from client --last 3000").len(), 3000);
-    assert!(host.try_line("flows").err.contains(" earlier connections are left out"));
+    assert!(host.try_line("flows").err.contains(" earlier connections are not shown"));
     assert!(grown(host, before) <= 65, "{} MB more", grown(host, before));
     host.ok("status --check");
 

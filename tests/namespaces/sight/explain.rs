@@ -86,13 +86,13 @@ fn a_closed_port_is_told_from_a_server_at_loopback_and_from_a_firewall() {
     check(
         &told,
         "listener",
-        "nothing listens at port 5433/tcp in db: start its server, or call one of its open ports (5432)",
+        "nothing is listening on port 5433/tcp in db: start its server, or connect to one of its open ports (5432)",
     );
     let nodes: Vec<&str> = told.steps.iter().map(|step| &*step.node_name).collect();
     assert_eq!(nodes, ["host-a", "host-a", "host-a", "host-a", "host-b"]);
-    lab.fails("web db:5432/udp", "listener", "nothing listens at port 5432/udp");
+    lab.fails("web db:5432/udp", "listener", "nothing is listening on port 5432/udp");
     let _others = lab.db.enter(|| (TcpListener::bind("127.0.0.1:6379").unwrap(), UdpSocket::bind("[::]:514").unwrap()));
-    lab.fails("web db:6379", "listener", "listens at 127.0.0.1 only: let it listen at 0.0.0.0");
+    lab.fails("web db:6379", "listener", "only listens on 127.0.0.1: make it listen on 0.0.0.0");
     lab.passes("web db:514/udp", "source name route path listener");
     lab.db.run(
         "nft add table ip wall ; add chain ip wall in { type filter hook input priority 0 ; } ; \
@@ -110,25 +110,26 @@ fn names_networks_and_closed_destinations_are_explained() {
     lab.hosts[1].ok("network create blue --subnet 10.2.0.0/24 --internal");
     wait_network("blue", &[&lab.hosts[0]]);
     let far = named(&lab.hosts, 0, "blue", "far", "--ip 10.2.0.9");
-    lab.fails("web far:80", "name", "far is on network blue, and web is on red: attach both to one network");
+    lab.fails("web far:80", "name", "far is on network blue, and web is on red: attach both to the same network");
     lab.fails("web 10.2.0.9:80", "route", "10.2.0.9 is on network blue, and web is on red");
     lab.fails("web 10.1.0.200:80", "route", "no container on network red has the address 10.1.0.200");
     lab.fails("web 10.1.0.1:80", "route", "is the gateway of network red");
-    lab.fails("web dbb.vxmesh.internal:5432", "name", "no container or service on red has the name dbb");
-    lab.fails("far dbb:5432", "name", "internal networks have no names of the outside");
+    lab.fails("web dbb.vxmesh.internal:5432", "name", "no container or service on red is named dbb");
+    lab.fails("far dbb:5432", "name", "internal networks cannot resolve external names");
     lab.fails("far 10.99.0.99:80", "route", "far is only on internal networks (blue)");
     lab.fails(
         "web 10.99.0.1:22",
         "route",
-        "host host-a keeps 10.99.0.1 closed to containers: add it to `allow-egress` there and reload the daemon",
+        "host host-a blocks containers from reaching 10.99.0.1: add the address to `allow-egress` on that host and \
+         reload the daemon",
     );
-    lab.fails("web 10.99.0.2:7946", "route", "no option opens it");
+    lab.fails("web 10.99.0.2:7946", "route", "always blocks containers from reaching");
 
     lab.outside.address(&format!("{ELSEWHERE}/32"), UNDERLAY);
     lab.hosts[0].ns.ip(&format!("route add {ELSEWHERE} dev {UNDERLAY}"));
     let _server = lab.outside.enter(|| TcpListener::bind(("0.0.0.0", 443)).unwrap());
     lab.passes("web www.example.com:443", "source name route connect");
-    lab.fails("web www.example.com:444", "connect", "refuses the connection: start the server there");
+    lab.fails("web www.example.com:444", "connect", "refuses the connection: start the server at that address");
 
     // One name on two networks is one container.
     lab.hosts[0].ok(&format!("attach red --netns {} --name far --ifname eth1", far.name()));
@@ -136,8 +137,8 @@ fn names_networks_and_closed_destinations_are_explained() {
     lab.passes("far db:5432", "source name route path listener connect");
 
     lab.upstream = None;
-    lab.fails("web dbb:5432", "name", "has the name dbb, and the resolvers outside give no address");
-    lab.fails("web example.com:443", "name", "the resolvers outside do not answer");
+    lab.fails("web dbb:5432", "name", "is named dbb, and the upstream resolvers return no address");
+    lab.fails("web example.com:443", "name", "the upstream resolvers do not answer");
 }
 
 #[test]
@@ -157,10 +158,10 @@ fn services_are_followed_to_their_backends() {
     let backend = named(&lab.hosts, 1, "red", "shop-1", "--service shop");
     let shown = || lab.hosts[0].ok("service inspect shop --format table");
     wait_until("the check fails", || shown().contains("unhealthy"));
-    lab.fails("web shop:80", "backend", "shop-1: it fails its health check (tcp:81)");
+    lab.fails("web shop:80", "backend", "shop-1: it is failing its health check (tcp:81)");
     let _health = backend.enter(|| TcpListener::bind(("0.0.0.0", 81)).unwrap());
     wait_until("the check passes", || !shown().contains("unhealthy"));
-    lab.fails("web shop:80", "listener", "nothing listens at port 80/tcp in shop-1");
+    lab.fails("web shop:80", "listener", "nothing is listening on port 80/tcp in shop-1");
     let _server = backend.enter(|| TcpListener::bind(("0.0.0.0", 80)).unwrap());
     lab.passes("web shop:80", "source name route backend path listener connect");
     wait_until("the port is open", || lab.explain("web 10.99.0.1:8080").problem.is_none());
@@ -172,7 +173,7 @@ fn a_closed_data_port_a_narrow_path_and_a_dead_host_are_told_apart() {
     need!(root().and(tool("nft")));
     let mut lab = WebAndDb::new("");
     lab.fabric.close_udp(4789, Some((1, 2)));
-    lab.fails("web db:5432", "path", "UDP 4789 to host-b does not arrive: open it in firewalls");
+    lab.fails("web db:5432", "path", "UDP 4789 to host-b does not arrive: open the port in firewalls");
     lab.fabric.close_udp(4789, Some((2, 1)));
     lab.fails("web db:5432", "path", "UDP 4789 from host-b does not arrive");
 

@@ -66,11 +66,11 @@ fn the_side_and_the_family_at_which_packets_stop_are_named() {
         &[
             ("web db:6001", "connect", "]:6001), which does not answer: a firewall in db drops port 6001/tcp"),
             (&v4(6002), "connect", "does not leave web: a firewall in web"),
-            (&v4(6003), "connect", "arrives at web, but not at its socket: a firewall in web"),
+            (&v4(6003), "connect", "arrives at web, but does not reach its socket: a firewall in web"),
             (&v4(6004), "connect", "a firewall in db rejects port 6004/tcp"),
-            (&v4(6005), "listener", "listens for IPv6 only"),
-            (&v4(6006), "listener", "does not accept connections, and 1 wait in its full queue"),
-            (&(v4(6007) + "/udp"), "connect", "but not at its socket: a firewall in db drops port 6007/udp"),
+            (&v4(6005), "listener", "only listens on IPv6"),
+            (&v4(6006), "listener", "is not accepting connections, and its accept queue is full (1 waiting)"),
+            (&(v4(6007) + "/udp"), "connect", "but does not reach its socket: a firewall in db drops port 6007/udp"),
         ],
     );
     let quiet = lab.explain(&(v4(6008) + "/udp"));
@@ -100,14 +100,14 @@ fn the_containers_own_files_routes_and_interfaces_count() {
 
     let server = at(&lab.hosts[0], "db", 5432);
     fs::write(web.etc().join("resolv.conf"), "nameserver 127.0.0.53\n").unwrap();
-    lab.fails("web db:5432", "name", "resolv.conf of web names 127.0.0.53, which does not answer");
+    lab.fails("web db:5432", "name", "web's resolv.conf lists 127.0.0.53, which does not answer");
     fs::write(web.etc().join("hosts"), format!("{} db\n", server.ip())).unwrap();
     lab.passes("web db:5432", "source name route path listener connect");
 
     web.ip("route del default");
-    lab.fails("web 10.99.0.99:80", "route", "web has no route to 10.99.0.99: add one via 10.1.0.1");
+    lab.fails("web 10.99.0.99:80", "route", "web has no route to 10.99.0.99: add a route via 10.1.0.1");
     db.ip("link set eth0 down");
-    let down = ("interface", "eth0 of db is down");
+    let down = ("interface", "eth0 in db is down");
     all_fail(&lab, &[("web db", down.0, down.1), ("web db:8125/udp", down.0, down.1)]);
     web.ip("address flush dev eth0");
     lab.fails("web db", "source", "web has lost its address 10.1.0.");
@@ -143,15 +143,15 @@ fn each_backend_and_each_host_of_a_published_port_is_called() {
     called.sort();
     assert_eq!(called, ["host-a", "host-b"]);
     let told = lab.explain("web shop:80");
-    assert!(told.steps.last().unwrap().found.ends_with("10 of 10 backends have answered"), "{told:#?}");
+    assert!(told.steps.last().unwrap().found.ends_with("10 of 10 backends answered"), "{told:#?}");
 
     let fails = |to: &str, cause: &str| {
         let told = outside(to);
         assert!(told.problem.as_ref().is_some_and(|problem| problem.contains(cause)), "not {cause:?}: {told:#?}");
         told
     };
-    fails(":80", "clients must call the left port of *:8080->80/tcp");
-    fails(":8084", "is open at 127.0.0.1 only");
+    fails(":80", "clients must connect to the published (left-hand) port of *:8080->80/tcp");
+    fails(":8084", "is only open on 127.0.0.1");
     fails("host-a:8083", "closed on host host-a, so clients are refused there: no container on this host is ready");
     let told = outside(":8083");
     assert_eq!((rows(&told, "connect"), &told.problem), (vec![("host-b", StepResult::Ok)], &None), "{told:#?}");
@@ -163,7 +163,7 @@ fn each_backend_and_each_host_of_a_published_port_is_called() {
     fails("host-b:8081", walled);
     thread::scope(|scope| {
         scope.spawn(|| lab.fails("web shop:81", "connect", walled));
-        let told = fails(":8082", "called from host host-b: open the port in the firewall of host-a");
+        let told = fails(":8082", "tested from host host-b: open the port in the firewall on host-a");
         assert_eq!(rows(&told, "connect"), [("host-b", StepResult::Ok), ("host-a", StepResult::Failed)]);
     });
 }
@@ -253,7 +253,7 @@ fn a_host_that_is_alone_does_not_vouch_for_its_firewall() {
     hosts[0].ok("network create red --subnet 10.1.0.0/24");
     let site = named(&hosts, 0, "red", "site", "--publish 8080:80");
     let outside = || explain(&hosts[0], "--from-outside :8080");
-    let is_closed = |problem: String| problem.starts_with("nothing listens at port 80/tcp in site");
+    let is_closed = |problem: String| problem.starts_with("nothing is listening on port 80/tcp in site");
     wait_until("the closed port is named", || outside().problem.is_some_and(is_closed));
     let _server = listen(&site, 80);
     let told = outside();

@@ -20,7 +20,7 @@ fn a_service_stands_for_a_backend_only_where_nothing_is_changed() {
     }
 
     let _far = named(&hosts, 1, "blue", "web-1", "--service web");
-    let choice = "web-1 stands for service web";
+    let choice = "using web-1 for service web";
     wait_until("the backend answers", || here.try_line("ping web").ok());
     assert!(here.try_line("ping web").err.contains(choice));
     let steps = here.try_line("explain web store").out;
@@ -32,7 +32,7 @@ fn a_service_stands_for_a_backend_only_where_nothing_is_changed() {
 
     // A backend on this host comes first, and a container's own name before that.
     let _near = named(&hosts, 0, "blue", "web-2", "--service web");
-    assert!(here.try_line("ping web").err.contains("web-2 stands for"));
+    assert!(here.try_line("ping web").err.contains("using web-2 for"));
     here.ok("network create red");
     let _namesake = named(&hosts, 0, "red", "web", "");
     assert!(here.try_line("ping web").out.contains("endpoint web, "));
@@ -40,5 +40,5 @@ fn a_service_stands_for_a_backend_only_where_nothing_is_changed() {
     // A service's name comes before the beginning of an id.
     let digits = &here.endpoint("store").id[..6];
     here.ok(&format!("service create {digits} --network blue"));
-    assert!(here.try_line(&format!("ping {digits}")).err.contains("has no container"));
+    assert!(here.try_line(&format!("ping {digits}")).err.contains("has no reachable container"));
 }

@@ -225,7 +225,9 @@ fn a_network_without_udp_is_named() {
     let mut world = NatWorld::new(0, 1);
     let [a, b] = [TcpOnly, Home].map(|kind| world.add_home(kind));
     world.start_all();
-    for (of, on, words) in [(a, 0, "has not answered"), (a, b, "no public member"), (0, a, "lets UDP"), (b, a, "UDP")] {
+    for (of, on, words) in
+        [(a, 0, "has not answered"), (a, b, "no public member"), (0, a, "allows outbound UDP"), (b, a, "UDP")]
+    {
         let report = world.report(of, on);
         assert_eq!(report.path, Some(PeerPath::Unreachable));
         assert!(report.trouble.as_ref().is_some_and(|trouble| trouble.contains(words)), "{report:?}");

@@ -185,7 +185,7 @@ impl World {
             };
         });
         if !stored {
-            response = RpcResponse::Refused("this host cannot write its state at present".to_owned());
+            response = RpcResponse::Refused("this host currently cannot write its state".to_owned());
         }
 
         // An accepted request to leave is answered only when the removal has ended.

@@ -38,9 +38,9 @@ pub struct Figures {
 impl Figures {
     /// The table's header.
     pub const HEAD: &str = "\
-| nodes | all joined | a dead node is noticed by the first (median, p99) | by all (median, p99) | a new endpoint is \
-known (median, p99, of all nodes) | tables equal after a partition (median, worst) | datagrams per node and second, \
-idle | bytes of them | requests and responses | bytes of them |
+| hosts | all joined | failure first detected (median, p99) | detected by all (median, p99) | new endpoint known \
+(median, p99 of all hosts) | converged after a partition (median, worst) | idle datagrams per host per second | bytes \
+| requests and responses | bytes |
 | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |
 ";
 

@@ -62,12 +62,12 @@ pub(in crate::cli) fn run() -> anyhow::Result<()> {
     let file = open(&fifo)?;
     anyhow::ensure!(
         call.extcap_capture_filter.is_none_or(|filter| filter.trim().is_empty()),
-        "containers take no capture filter: use a display filter"
+        "capture filters are not supported for containers: use a display filter"
     );
 
     let interface = call.extcap_interface.unwrap_or_default();
     let endpoint =
-        interface.strip_prefix(EXTCAP_INTERFACE_PREFIX).with_context(|| format!("{interface:?} is no container"))?;
+        interface.strip_prefix(EXTCAP_INTERFACE_PREFIX).with_context(|| format!("{interface:?} is not a container"))?;
     let endpoint = client.get(&path(&["endpoints", endpoint]))?;
     CaptureReader::begin(&client, vec![endpoint], Default::default(), None)?.write(file)
 }

@@ -26,12 +26,13 @@ const MIN_FETCHED_LEN: usize = 192;
 /// More than any super-frame.
 const MAX_FRAME_LEN: usize = 1 << 20;
 
-/// Show the packets of a container, or write them for tcpdump and Wireshark
+/// Show a container's packets, or save them for tcpdump and Wireshark
 ///
-/// Packets are as the container sends and receives them, so those of encrypted networks are in plaintext. Each has
-/// names and vxmesh's verdict. Only root may capture. Containers of encrypted networks can be captured on their own
-/// host only, unless its daemon has `--remote-capture all`. A container on several networks is captured on all of
-/// them. Runs until Ctrl-C.
+/// Shows packets as the container sees them, so encrypted networks appear in plaintext. Each packet is annotated with
+/// names and vxmesh's verdict. The capture covers all of the container's networks and runs until Ctrl-C.
+///
+/// Requires root. Traffic on an encrypted network can only be captured on the container's own host, unless that host's
+/// daemon runs with `--remote-capture all`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -41,25 +42,25 @@ Examples:
   vxmesh capture web -w - | tcpdump -nr - port 5432
   sudo vxmesh capture web -w - | wireshark -k -i -")]
 pub(in crate::cli) struct CaptureArgs {
-    /// The container, on any host: name, id or unique id prefix; a service stands for one of its backends
+    /// A container on any host (name, id or unique id prefix); for a service, one backend is chosen
     #[arg(value_name = "ENDPOINT")]
     endpoint: String,
-    /// Write pcapng to this file; - is stdout
+    /// Write pcapng to this file, or - for stdout
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["format", "json"])]
     write: Option<PathBuf>,
     /// Stop after this many packets
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Only packets from or to this container, service, address, subnet or domain name; repeat it for more
+    /// Only packets from or to this container, service, address, subnet or domain (repeatable)
     #[arg(long, value_name = "ENDPOINT")]
     host: Vec<String>,
-    /// Only packets from or to this port, such as 80 or 8000-8100; repeat it for more
+    /// Only packets from or to this port, such as 80 or 8000-8100 (repeatable)
     #[arg(long, value_name = "PORT")]
     port: Vec<String>,
-    /// Only this protocol: tcp, udp, sctp, icmp, arp or a number; repeat it for more
+    /// Only this protocol: tcp, udp, sctp, icmp, arp or a number (repeatable)
     #[arg(long, value_name = "PROTOCOL")]
     protocol: Vec<String>,
-    /// Keep only the first bytes of each packet; 0 keeps all
+    /// Truncate each packet to this length; 0 keeps whole packets
     #[arg(
         short,
         long,
@@ -96,7 +97,10 @@ impl CaptureArgs {
 /// Opens the output: stdout for `-`, or else a file, which is created with mode 0600.
 fn open(file: &Path) -> anyhow::Result<Box<dyn Write>> {
     if file == Path::new("-") {
-        ensure!(!io::stdout().is_terminal(), "a terminal cannot show pcapng: add a pipe, or leave -w out");
+        ensure!(
+            !io::stdout().is_terminal(),
+            "cannot write pcapng to a terminal: pipe the output to another program, or omit -w"
+        );
         return Ok(Box::new(io::stdout()));
     }
     let opened = File::options().write(true).create(true).truncate(true).mode(0o600).open(file);
@@ -166,7 +170,7 @@ impl<'a> CaptureReader<'a> {
         frames.truncate(usize::try_from(self.wanted).unwrap_or(usize::MAX));
         self.wanted -= frames.len() as u64;
         if lost > 0 && self.wanted > 0 {
-            anstream::eprintln!("warning: {lost} packets are missing, because they came faster than they were read");
+            anstream::eprintln!("warning: the capture missed {lost} packets because they arrived too fast");
         }
         Ok(Some((interface, frames)))
     }

@@ -62,9 +62,7 @@ pub(super) fn hosts(client: &Client, endpoints: &[api::Endpoint], given: &[Strin
     let mut all = Vec::new();
     for text in given.iter().flat_map(|list| list.split(',')).map(|text| text.trim().to_ascii_lowercase()) {
         let selector = parse_selector(&text).map_err(|_| {
-            anyhow::anyhow!(
-                "--host {text:?} is not understood: write a name, an address or a subnet, and a port with --port"
-            )
+            anyhow::anyhow!("invalid --host {text:?}: give a name, an address or a subnet, and use --port for the port")
         })?;
 
         let mut found = match selector {
@@ -78,8 +76,8 @@ pub(super) fn hosts(client: &Client, endpoints: &[api::Endpoint], given: &[Strin
         }
         ensure!(
             !found.is_empty(),
-            "--host {text:?} is no container or service on the container's networks, and no name that it has lately \
-             asked for: give an address or a subnet"
+            "--host {text:?} does not match a container or service on the container's networks, or a recently resolved \
+             name: give an address or a subnet"
         );
         all.extend(found);
     }

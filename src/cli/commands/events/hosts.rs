@@ -170,7 +170,7 @@ impl<'a> EventPoller<'a> {
             return Err(error);
         }
         if !away && self.warned.insert(id) {
-            let warning = format!("no events of {}: {error:#}", node.name);
+            let warning = format!("cannot get events from {}: {error:#}", node.name);
             anstream::eprintln!("warning: {}", output::escape_control(&warning));
         }
         Ok(Vec::new())

@@ -14,11 +14,11 @@ use crate::cli::args::parse;
 use crate::cli::output::{self, FormatArg, OutputFormat};
 use crate::client::Client;
 
-/// Show what has changed on the hosts of the cluster
+/// Show recent events from all hosts
 ///
-/// Shows up to 1000 events of each host since its daemon's start: hosts, networks, endpoints and services that came,
-/// changed or went, warnings, and containers that were denied egress to a destination. If several hosts report the same
-/// event, the table has one line for `host-a +2`. JSON has every event, one a line.
+/// Each daemon keeps its last 1000 events since it started. Events include warnings, denied egress, and changes to
+/// hosts, networks, endpoints and services. If several hosts report the same event, the table merges them into one
+/// line, marked `host-a +2`. JSON output lists every event, one per line.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -30,13 +30,13 @@ pub(in crate::cli) struct EventsArgs {
     /// Keep printing new events as they happen
     #[arg(short, long)]
     follow: bool,
-    /// Leave out the events of other hosts
+    /// Show only this host's events
     #[arg(long)]
     here: bool,
-    /// Leave out events before this time (RFC 3339), or older than this (90s, 10m, 2h)
+    /// Show events since this time: an RFC 3339 timestamp, or a relative time such as 90s, 10m or 2h
     #[arg(long, value_name = "TIME", value_parser = parse::time)]
     since: Option<SystemTime>,
-    /// Leave out events after this time, likewise
+    /// Show events until this time (same formats as --since)
     #[arg(long, value_name = "TIME", value_parser = parse::time, conflicts_with = "follow")]
     until: Option<SystemTime>,
     #[command(flatten)]

@@ -145,7 +145,7 @@ impl ManifestDiff {
     pub(in crate::cli) fn text(&self) -> String {
         let mut text: String = self.changes.iter().map(ObjectChange::text).collect();
         if !self.kept.is_empty() {
-            text += &format!("Not in the file, and kept without --prune: {}\n", escape_control(&listed(&self.kept)));
+            text += &format!("Not in the file, but kept without --prune: {}\n", escape_control(&listed(&self.kept)));
         }
 
         let created = self.count(ChangeAction::Create);

@@ -50,7 +50,7 @@ impl ManifestFiles {
             Ok(bytes) if bytes.len() as u64 <= MAX_MANIFEST_SIZE => self.add(&name, &bytes),
             Ok(_) => {
                 let max = MAX_MANIFEST_SIZE >> 20;
-                self.mistakes.push(format!("{name} is larger than {max} MiB: see whether it is the right file"));
+                self.mistakes.push(format!("{name} is larger than {max} MiB: check that it is the right file"));
             }
             Err(error) => self.mistakes.push(format!("cannot read {name}: {error}")),
         }
@@ -100,7 +100,7 @@ fn toml_text(name: &str, bytes: &[u8]) -> Result<String, String> {
     let text = decode(bytes).map_err(|why| format!("{name}, {why}"))?;
     // An export has at least its comment, so this is what one that has failed leaves.
     if text.trim().is_empty() {
-        return Err(format!("{name} is empty: see whether the command that wrote it has failed"));
+        return Err(format!("{name} is empty: check whether the command that wrote it failed"));
     }
     // TOML takes CRLF, but not CR alone, nor the CR CR LF of a file that was converted twice.
     Ok(text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n"))
@@ -161,7 +161,10 @@ impl FileReader<'_> {
         let at = table.span().start;
         let fields = table.get_ref().as_table();
         let Some(fields) = fields.filter(|fields| !fields.values().any(|value| value.get_ref().is_table())) else {
-            return self.mistake(at, "write a line [[rules]], and below it a subject, and allow or deny".to_owned());
+            return self.mistake(
+                at,
+                "start each rule with a [[rules]] line, followed by a subject and an allow or deny list".to_owned(),
+            );
         };
 
         let mistakes_before = self.mistakes.len();
@@ -189,9 +192,9 @@ impl FileReader<'_> {
         keys: &[&'static str],
         set: FieldSetter<T>,
     ) -> Vec<(String, T)> {
-        let form = format!("write a line [{kind}s.NAME] for each {kind}, with its keys below it");
+        let form = format!("write a [{kind}s.NAME] line for each {kind}, with its keys below it");
         let Some(objects) = section.get_ref().as_table() else {
-            self.mistake(section.span().start, format!("{kind}s are not a list: {form}"));
+            self.mistake(section.span().start, format!("{kind}s must not be a list: {form}"));
             return Vec::new();
         };
 
@@ -200,14 +203,14 @@ impl FileReader<'_> {
             let at = name.span().start;
             let name = name.get_ref().to_string();
             let Some(fields) = fields.get_ref().as_table() else {
-                self.mistake(at, format!("{name:?} belongs to no {kind}: {form}"));
+                self.mistake(at, format!("{name:?} does not belong to any {kind}: {form}"));
                 continue;
             };
 
             let object = format!("{kind} {name}");
             let place = self.place(at);
             if let Some(first) = self.all.places.insert(object.to_lowercase(), place) {
-                self.mistake(at, format!("{object} is also in {first}: remove one"));
+                self.mistake(at, format!("{object} is also defined in {first}: remove one definition"));
             }
             all.push((name, self.fields(&object, fields, keys, set)));
         }
@@ -227,7 +230,7 @@ impl FileReader<'_> {
             let key = &**key.get_ref();
             let sentence = match set(&mut spec, key, value) {
                 Ok(true) => continue,
-                Ok(false) if matches!(key, "allow" | "deny") => "write rules below a line [[rules]]".to_owned(),
+                Ok(false) if matches!(key, "allow" | "deny") => "rules belong in a [[rules]] section".to_owned(),
                 Ok(false) if value.get_ref().is_table() && key != "label" => {
                     format!("{} (a name with a dot needs quotes: [networks.\"a.b\"])", unknown_key(key, keys))
                 }
@@ -310,7 +313,7 @@ impl RulesTable {
         // An empty `allow` looks as if it closed everything.
         if self.allow.as_ref().map_or(self.deny.is_empty(), Vec::is_empty) {
             let keys = if self.deny.is_empty() { "allow or deny" } else { "allow" };
-            return Err(format!("there is nothing in {keys}: to close everything, write deny = [\"any\"]"));
+            return Err(format!("no targets are listed in {keys}: to block everything, write deny = [\"any\"]"));
         }
 
         let direction = if self.ingress { Direction::Ingress } else { Direction::Egress };

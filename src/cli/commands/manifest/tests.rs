@@ -116,17 +116,17 @@ fn forms_with_one_meaning_are_taken() {
 #[test]
 fn a_mistake_is_named_with_its_line() {
     for (line, says) in [
-        ("subnet = ['10.1.0.0/24']", "network web: there is no key \"subnet\": did you mean `subnets`?"),
+        ("subnet = ['10.1.0.0/24']", "network web: unknown key \"subnet\": did you mean `subnets`?"),
         ("IP_Range = '10.1.0.0/25'", "did you mean `ip-range`?"),
-        ("zzz = 1", "the keys are subnets, "),
+        ("zzz = 1", "the valid keys are subnets, "),
         ("subnets = ['10.1.0.0']", "subnets: \"10.1.0.0\" is not a subnet"),
-        ("subnets = [10.1.0.0/24]", "write text in quotes"),
+        ("subnets = [10.1.0.0/24]", "put strings in quotes"),
         ("subnets = [“10.1.0.0/24”]", "typographic quotes"),
         ("subnets = ['10.1.0.0/24\u{200b}']", "U+200B"),
         ("vni\u{a0}= 7", "U+00A0"),
         ("\u{feff}[networks.db]", "U+FEFF"),
         ("vni: 7", "not YAML"),
-        ("vni = [7]", "without [ ]"),
+        ("vni = [7]", "remove the [ ]"),
         ("mtu = 70000", "\"70000\" is not an MTU"),
         ("internal = 'yes'", "write true or false"),
         ("allow = ['pypi.org']", "[[rules]]"),
@@ -134,18 +134,21 @@ fn a_mistake_is_named_with_its_line() {
         ("[networks.web.prod]", "needs quotes"),
         ("[network.db]", "did you mean `networks`?"),
         ("[[rules]]\nallow = 'db'", "the subject is missing"),
-        ("[[rules]]\nsubject = 'a=b'\nallow = []", "to close everything"),
-        ("[[rules]]\nsubject = 'a=b'\nallow = []\ndeny = 'private'", "nothing in allow: to close everything"),
+        ("[[rules]]\nsubject = 'a=b'\nallow = []", "to block everything"),
+        (
+            "[[rules]]\nsubject = 'a=b'\nallow = []\ndeny = 'private'",
+            "no targets are listed in allow: to block everything",
+        ),
         ("[[rules]]\nsubject = 'a=b'\nallow = [':5432']", "empty variable"),
         ("[[rules]]\nsubject = 'a=b'\ndeny = 'a.org@10.0.0.0/8'", "can only be allowed"),
-        ("[[rules]]\nsubject = 'a=b'\nallow = 'db:0'", "\"db:0\" is no target"),
-        ("[[services]]", "write a line [services.NAME]"),
+        ("[[rules]]\nsubject = 'a=b'\nallow = 'db:0'", "\"db:0\" is not a valid target"),
+        ("[[services]]", "write a [services.NAME] line"),
     ] {
         let mistakes = files(format!("[networks.web]\r\n\r\n{line}\r\n").as_bytes()).mistakes;
         let is_named = mistakes.len() == 1 && mistakes[0].starts_with("f, line 3: ") && mistakes[0].contains(says);
         assert!(is_named, "{line}: {mistakes:?}");
     }
-    assert!(files(b"# K\xf6ln").mistakes[0].contains("line 1 is not UTF-8"));
+    assert!(files(b"# K\xf6ln").mistakes[0].contains("line 1 is not valid UTF-8"));
     assert!(files(b"[\0n\0]\0").mistakes[0].contains("UTF-16 without a byte order mark"));
 }
 
@@ -154,9 +157,10 @@ fn all_mistakes_of_all_files_are_named_in_their_order() {
     let mut files = files(b"[services.shop]\nscheduler = 'random'\ndrain = -1\n[networks.web]");
     files.add("g", b"[networks.Web]");
     let expected = [
-        "f, line 2: service shop: scheduler: \"random\" is not known: write \"rr\" or \"maglev\" or \"least-conn\"",
-        "f, line 3: service shop: drain: \"-1\" is not a time: write whole seconds, such as 30, 30s or 5m",
-        "g, line 1: network Web is also in f, line 4: remove one",
+        "f, line 2: service shop: scheduler: \"random\" is not a valid value: write \"rr\" or \"maglev\" or \
+         \"least-conn\"",
+        "f, line 3: service shop: drain: \"-1\" is not a valid duration: use whole seconds, such as 30, 30s or 5m",
+        "g, line 1: network Web is also defined in f, line 4: remove one definition",
     ];
     assert_eq!(files.mistakes, expected);
 }

@@ -23,8 +23,8 @@ fn scalar(value: &TomlValue<'_>) -> Result<String, String> {
         DeValue::Float(number) => Ok(number.to_string()),
         DeValue::Boolean(yes) => Ok(yes.to_string()),
         DeValue::Datetime(time) => Ok(time.to_string()),
-        DeValue::Array(_) => Err("a list stands where one value belongs: write it without [ ]".to_owned()),
-        DeValue::Table(_) => Err("a table stands where a value belongs: write it as text in quotes".to_owned()),
+        DeValue::Array(_) => Err("expected a single value, found a list: remove the [ ]".to_owned()),
+        DeValue::Table(_) => Err("expected a value, found a table: write it as a quoted string".to_owned()),
     }
 }
 
@@ -59,7 +59,7 @@ pub(super) fn choice<T: ValueEnum>(text: &str) -> Result<T, String> {
     T::from_str(text, true).map_err(|_| {
         let names = T::value_variants().iter().filter_map(T::to_possible_value);
         format!(
-            "not known: write {}",
+            "not a valid value: write {}",
             names.map(|name| format!("{:?}", name.get_name())).collect::<Vec<_>>().join(" or ")
         )
     })
@@ -81,7 +81,7 @@ fn add_labels(prefix: &str, table: &DeTable<'_>, labels: &mut BTreeMap<String, S
         let key = format!("{prefix}{}", key.get_ref());
         match value.get_ref() {
             DeValue::Table(inner) => add_labels(&format!("{key}."), inner, labels)?,
-            _ if labels.contains_key(&key) => return Err(format!("{key:?} is there twice: remove one")),
+            _ if labels.contains_key(&key) => return Err(format!("{key:?} appears twice: remove one")),
             _ => drop(labels.insert(key, scalar(value)?)),
         }
     }
@@ -91,8 +91,8 @@ fn add_labels(prefix: &str, table: &DeTable<'_>, labels: &mut BTreeMap<String, S
 pub(super) fn unknown_key(key: &str, known: &[&'static str]) -> String {
     match (invisible_character(key), most_similar(key, known)) {
         (Some(sentence), _) => sentence,
-        (None, Some(meant)) => format!("there is no key {key:?}: did you mean `{meant}`?"),
-        (None, None) => format!("there is no key {key:?}: the keys are {}", known.join(", ")),
+        (None, Some(meant)) => format!("unknown key {key:?}: did you mean `{meant}`?"),
+        (None, None) => format!("unknown key {key:?}: the valid keys are {}", known.join(", ")),
     }
 }
 
@@ -100,7 +100,7 @@ pub(super) fn unknown_key(key: &str, known: &[&'static str]) -> String {
 /// quotes. For others, it passes on the parser's `message`.
 pub(super) fn syntax_error(line: &str, message: &str) -> String {
     if line.contains('\0') {
-        return "it has NUL bytes, as UTF-16 without a byte order mark: save the file with the encoding UTF-8"
+        return "the file contains NUL bytes, so it may be UTF-16 without a byte order mark: save it as UTF-8"
             .to_owned();
     }
 
@@ -111,16 +111,16 @@ pub(super) fn syntax_error(line: &str, message: &str) -> String {
 
     let value = line.split_once('=').map(|(_, value)| value);
     let advice = match value {
-        _ if message.contains("duplicate key") => "the name is there twice: remove one",
+        _ if message.contains("duplicate key") => "the name appears twice: remove one",
         _ if line.contains(['“', '”', '„', '‘', '’', '«', '»']) => {
-            "it has typographic quotes: write \" instead"
+            "replace the typographic quotes with straight quotes (\")"
         }
-        _ if line.starts_with('{') => "this is JSON, and the file must be TOML, as `vxmesh export` writes it",
+        _ if line.starts_with('{') => "the file must be TOML, not JSON: `vxmesh export` shows the format",
         None if line == "---" || !line.starts_with(['[', '"']) && line.contains(':') => {
             "the file must be TOML, not YAML: write [networks.NAME], and KEY = VALUE below it"
         }
         Some(value) if !value.trim().is_empty() && !value.contains(['"', '\'']) => {
-            "write text in quotes, and true or false in lower case"
+            "put strings in quotes, and write true or false in lower case"
         }
         _ => message,
     };

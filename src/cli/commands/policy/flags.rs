@@ -7,16 +7,16 @@ use crate::api::{Action, Direction, RuleSpec};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RuleFlags {
-    /// Allow connections to these targets, and close all others; see `vxmesh policy allow --help`
+    /// Allow connections to these targets only; see `vxmesh policy allow --help`
     #[arg(long, value_name = "TARGET", value_parser = targets)]
     allow: Vec<String>,
     /// Refuse connections to these targets, such as `private`
     #[arg(long, value_name = "TARGET", value_parser = targets)]
     deny: Vec<String>,
-    /// Accept connections from these targets, and refuse all others
+    /// Accept incoming connections only from these sources
     #[arg(long, value_name = "TARGET", value_parser = targets)]
     allow_ingress: Vec<String>,
-    /// Refuse connections from these targets
+    /// Refuse incoming connections from these sources
     #[arg(long, value_name = "TARGET", value_parser = targets)]
     deny_ingress: Vec<String>,
 }

@@ -13,30 +13,31 @@ use crate::client::{Client, encode, path};
 
 const TARGETS_HELP: &str = "\
 Subjects:
-  web                   a container, a service or a network; container:web, service:web and
-                        network:web say which
+  web                   a container, service or network; use container:web, service:web or
+                        network:web if the name is ambiguous
   team=video            all containers with this label
 
 Targets:
-  pypi.org              a domain; '*.github.com' is all below github.com
-  git.corp@10.0.5.0/24  a domain at its addresses in this subnet, which may be private
-  @pypi                 the domains of a registry; see `vxmesh policy presets`
-  203.0.113.0/24        an address or a subnet; [2001:db8::1]:443 with a port
-  host:11434            a port of the container's own host; host:self is all of them
+  pypi.org              a domain; '*.github.com' matches all subdomains
+  git.corp@10.0.5.0/24  a domain, limited to this subnet, which may be private
+  @pypi                 a package registry's domains; see `vxmesh policy presets`
+  203.0.113.0/24        an address or subnet; IPv6 with a port: [2001:db8::1]:443
+  host:11434            a port on the container's own host; host:self means all ports
   db                    the containers and services with this name or alias
   team=video            the containers with this label
-  network:back          all containers of a network
-  private, internet     all private, or all public addresses outside the subject's network
+  network:back          all containers on a network
+  private, internet     all private or all public addresses outside the subject's network
   any                   everything
 
   A target may end in ports and a protocol: db:5432, db:8000-8100/tcp, db:80,443, db/icmp.
-  A URL stands for its host and port.";
+  A URL matches its host and port.";
 
-/// Say who may talk to whom: allowlists by domain, address, container and label
+/// Manage network policy: allowlists by domain, address, container and label
 ///
-/// A subject's first `allow` closes all else that it may begin. Deny beats allow, and answers always pass. A container
-/// obeys its own rules and those of its service, its labels and its network. A change holds at once on all hosts, and
-/// ends connections that are no longer allowed.
+/// Once a subject (a container, service, network or label) has an `allow` rule, all its other outgoing connections are
+/// refused. Deny rules override allow rules, and replies are always allowed. Containers also inherit the rules of their
+/// service, labels and network. Changes apply immediately on all hosts and close connections that are no longer
+/// allowed.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -45,9 +46,10 @@ Examples:
   vxmesh policy ls web
   vxmesh policy check web https://pypi.org")]
 pub(in crate::cli) enum PolicyCommand {
-    /// Allow connections, and close all that no rule allows
+    /// Add allow rules; anything not allowed is refused
     ///
-    /// Prints the rules. `vxmesh install cni --allow` is something else: it names the networks that pods may join.
+    /// Prints the rules. This command is unrelated to `vxmesh install cni --allow`, which lists the networks that pods
+    /// may join.
     #[command(after_help = format!("{TARGETS_HELP}
 
 Examples:
@@ -56,9 +58,10 @@ Examples:
   vxmesh policy allow --ingress db api:5432
   vxmesh policy allow --dry-run team=video cdn.example.org:443"))]
     Allow(PolicyAddArgs),
-    /// Refuse connections, whatever other rules allow
+    /// Refuse connections, even if other rules allow them
     ///
-    /// On the ports of a denied domain, every server outside needs another name, or an `allow` for its address.
+    /// Denying a domain also blocks QUIC on the same ports, as well as external addresses that the container did not
+    /// get from DNS. To exempt an address, add an `allow` rule for it.
     #[command(after_help = format!("{TARGETS_HELP}
 
 Examples:
@@ -74,9 +77,9 @@ Examples:
   vxmesh policy ls
   vxmesh policy ls web --format json")]
     Ls {
-        /// Only the rules that this container, service, network or label obeys
+        /// Only rules that apply to this container, service, network or label
         subject: Option<String>,
-        /// Print ids only
+        /// Print only ids
         #[arg(short, long)]
         quiet: bool,
         #[command(flatten)]
@@ -84,7 +87,7 @@ Examples:
     },
     /// Remove rules
     ///
-    /// A subject without an allow rule is open again. Prints the rules that have gone.
+    /// Removing a subject's last allow rule turns its allowlist off. Prints the removed rules.
     #[command(alias = "remove")]
     #[command(after_help = "\
 Examples:
@@ -92,45 +95,45 @@ Examples:
   vxmesh policy rm 3f2a9c01b7de
   vxmesh policy rm web --all")]
     Rm(PolicyRmArgs),
-    /// Tell whether the rules let a connection pass, and by which rule
+    /// Check whether a connection is allowed, and by which rule
     ///
-    /// Asks the rules of both ends, on each of the container's interfaces, and does not connect. The exit status is 1
-    /// if the connection is refused. A domain without a port means port 443. It is looked up if the rules allow that,
-    /// and counts as public if it has no address.
+    /// Evaluates the source's and the destination's rules for each of the container's interfaces, without connecting.
+    /// Exits with status 1 if the connection would be refused. For domains, the port defaults to 443. A domain is
+    /// resolved only if the rules allow the lookup. Unresolved domains are treated as public.
     #[command(after_help = "\
 Examples:
   vxmesh policy check web https://pypi.org
   vxmesh policy check web db:5432
   vxmesh policy check --ingress db 198.51.100.7:5432")]
     Check {
-        /// A container, a service, a network or a label
+        /// A container, service, network or label
         subject: String,
-        /// A domain, an address, a container or a service, with the server's port; or a URL
+        /// The target (domain, address, container or service) and server port, or a URL
         #[arg(value_parser = flags::targets)]
         target: String,
-        /// The target begins the connection, and the port is the subject's
+        /// Check an incoming connection from the target to the subject
         #[arg(long)]
         ingress: bool,
         #[command(flatten)]
         output: FormatArg,
     },
-    /// Print the rules that would allow what a subject has done so far
+    /// Suggest rules based on a subject's connections so far
     ///
-    /// Covers the connections that its containers have begun since they were attached, or since their daemon's start.
-    /// Attempts that have failed are comments. Read the rules before you run them.
+    /// Covers connections that the subject's containers have opened since they were attached, or since their daemon
+    /// started. Failed connection attempts are printed as comments. Review the rules before applying them.
     #[command(after_help = "\
 Examples:
   vxmesh policy suggest web
   vxmesh policy suggest network:agents >rules.sh")]
     Suggest {
-        /// A container, a service, a network or a label
+        /// A container, service, network or label
         subject: String,
         #[command(flatten)]
         output: FormatArg,
     },
     /// List the presets, such as @pypi, with their targets
     ///
-    /// A preset stands wherever a target does, and becomes one rule for each of its targets.
+    /// You can use a preset anywhere a target is accepted. A preset expands to one rule per target.
     #[command(after_help = "\
 Examples:
   vxmesh policy presets")]
@@ -142,15 +145,15 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct PolicyAddArgs {
-    /// A container, a service, a network, or a label as KEY=VALUE
+    /// A container, service, network or KEY=VALUE label
     subject: String,
-    /// The other ends of the connections
+    /// The destinations, or the sources with --ingress
     #[arg(required = true, value_name = "TARGET", value_parser = flags::targets)]
     targets: Vec<String>,
-    /// The targets begin the connections, and the ports are the subject's
+    /// Match incoming connections from the targets to the subject's ports
     #[arg(long)]
     ingress: bool,
-    /// Refuse nothing, but report in `flows` and `events` what these rules would refuse
+    /// Do not enforce these rules; `flows` and `events` show what they would refuse
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -159,16 +162,16 @@ pub(in crate::cli) struct PolicyAddArgs {
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct PolicyRmArgs {
-    /// The subject of the rules, or a rule's id
+    /// A subject, or a rule id
     #[arg(value_name = "SUBJECT|ID")]
     subject: String,
-    /// The targets of its rules, or further ids
+    /// The targets to remove, or more rule ids
     #[arg(value_name = "TARGET|ID", conflicts_with = "all")]
     targets: Vec<String>,
-    /// Remove the ingress rules of these targets [default: the egress rules, if there are any]
+    /// Remove the ingress rules for these targets [default: the egress rules, if any]
     #[arg(long, conflicts_with = "all")]
     ingress: bool,
-    /// Remove all rules of the subject
+    /// Remove all of the subject's rules
     #[arg(short, long)]
     all: bool,
     #[command(flatten)]
@@ -209,7 +212,10 @@ fn suggest(client: &Client, subject: &str, output: &FormatArg) -> anyhow::Result
     let suggestions: api::PolicySuggestions = client.get(&route)?;
     output::report("warning", &suggestions.warnings);
     for target in &suggestions.short_names {
-        output::report("warning", &[format!("{target} is left out: a rule needs a domain with a dot, or an address")]);
+        output::report(
+            "warning",
+            &[format!("{target} was skipped: a rule needs an address, or a domain that contains a dot")],
+        );
     }
     output.show(&suggestions, &suggestions::script(subject, &suggestions))
 }

@@ -8,7 +8,7 @@ use crate::cli::output;
 pub(super) fn script(subject: &str, suggestions: &PolicySuggestions) -> String {
     let mut lines: Vec<String> = suggestions.targets.iter().map(|target| allow_command(subject, target)).collect();
     if lines.is_empty() {
-        lines.push(format!("# no connection of {subject} has passed so far"));
+        lines.push(format!("# {subject} has made no successful connections so far"));
     }
     if !suggestions.refused.is_empty() {
         lines.push("# tried, but refused or failed:".to_owned());

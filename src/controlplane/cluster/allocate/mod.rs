@@ -130,7 +130,7 @@ impl IpamView {
 
     /// Returns the lowest free VNI from 4096 up.
     pub fn vni(&self) -> IpamResult<Vni> {
-        let lack = format!("no VNI is free in {} to {}", AUTOMATIC_VNIS.first, AUTOMATIC_VNIS.last);
+        let lack = format!("no VNI is free in the range {} to {}", AUTOMATIC_VNIS.first, AUTOMATIC_VNIS.last);
         let all = RangeSet::from(AUTOMATIC_VNIS);
         let block = self.lowest_free_block(&all, &spare_part(&all, 1), 0, &lack, "remove a network")?;
         Ok(u32::try_from(block.first).ok().and_then(Vni::new).expect("within VNIS, as asked"))
@@ -144,7 +144,7 @@ impl IpamView {
             "no /{prefix_len} is free in the default pool {} outside this host's routes",
             listed(pools.iter().map(IpNet::to_string))
         );
-        let remedy = "remove a network, or give --subnet";
+        let remedy = "remove a network, or specify --subnet";
 
         let is_ipv4 = pools.iter().any(|pool| pool.addr().is_ipv4());
         let pool_numbers = numbers_of_family(pools, is_ipv4);
@@ -191,8 +191,8 @@ impl IpamView {
         if !unreachable.is_empty() {
             let names = listed(&unreachable);
             let why = format!(
-                "{what} belongs to {names}, which cannot be reached: choose another, wait, or remove with `vxmesh node \
-                 rm NODE` what is gone for good"
+                "{what} belongs to {names}, which cannot be reached: choose another, wait, or remove permanently lost \
+                 hosts with `vxmesh node rm NODE`"
             );
             return Err(Refusal::Conflict(why).into());
         }
@@ -224,22 +224,22 @@ impl IpamView {
                     let from = self.name(*giver);
                     let to = self.name(transfer.to);
                     return format!(
-                        "{what} is on its way from {from} to {to}: try again in a moment, or choose another"
+                        "{what} is being transferred from {from} to {to}: try again in a moment, or choose another"
                     );
                 }
             }
         }
-        format!("no node that this host knows of owns {what}: choose another, or {}", self.reclaim_advice())
+        format!("no known host owns {what}: choose another, or {}", self.reclaim_advice())
     }
 
     /// What numbers without an owner wait for.
     fn reclaim_advice(&self) -> String {
         let away: Vec<&str> = self.peers.values().filter(|peer| !peer.alive).map(|peer| peer.name.as_str()).collect();
         if away.is_empty() {
-            return "try again when this host has heard from the others".to_owned();
+            return "try again once this host has synced with the others".to_owned();
         }
         format!(
-            "start or remove {}, since the ranges of removed nodes are used again only when all members have answered",
+            "start or remove {}, because a removed host's ranges are not reused until all members respond",
             listed(away)
         )
     }
@@ -344,19 +344,19 @@ impl IpamView {
             total = total.saturating_add(owned);
             let name = self.name(*node);
             if free > 0 && !self.reaches(*node) {
-                held.push(format!("{name} {owned} ({free} of them free, but it cannot be reached)"));
+                held.push(format!("{owned} by {name} (unreachable, with {free} free)"));
                 away.push(name);
             } else if owned > 0 {
-                held.push(format!("{name} {owned}"));
+                held.push(format!("{owned} by {name}"));
             }
         }
 
-        let by = if held.is_empty() { "" } else { ", by " };
+        let comma = if held.is_empty() { "" } else { ", " };
         let held = listed(&held);
-        let mut why = format!("{lack}: {total} are held{by}{held}; {remedy}");
+        let mut why = format!("{lack}: {total} are held{comma}{held}; {remedy}");
         if !away.is_empty() {
             let away = listed(&away);
-            why += &format!(", or wait for {away}, or remove with `vxmesh node rm NODE` what is gone for good");
+            why += &format!(", or wait for {away}, or remove permanently lost hosts with `vxmesh node rm NODE`");
         }
         let ownerless = self.ownerless_blocks(parts, size);
         if ownerless > 0 {

@@ -128,9 +128,9 @@ fn who_has_most_is_asked_first_and_the_dead_are_not() {
     view.used = used_of_pool(&pool, (2..=99).map(|n| ipam::address(at(n), pool.net)));
     assert_eq!(
         why(view.address(&pool)),
-        "no address is free in 10.0.0.0/24: 256 are held, by b 10, c 156 (155 of them free, but it cannot be reached), \
-         d 90; detach an endpoint, or create a network with a larger subnet, or wait for c, or remove with `vxmesh \
-         node rm NODE` what is gone for good"
+        "no address is free in 10.0.0.0/24: 256 are held, 10 by b, 156 by c (unreachable, with 155 free), 90 by d; \
+         detach an endpoint, or create a network with a larger subnet, or wait for c, or remove permanently lost hosts \
+         with `vxmesh node rm NODE`"
     );
 }
 
@@ -139,9 +139,9 @@ fn numbers_of_removed_nodes_say_whom_they_wait_for() {
     let mut view = cluster(&[r(4096, 4096)], &[], &[]);
     view.used = r(4096, 4096).into();
     let exhausted = why(view.vni());
-    assert!(exhausted.contains("16773119 more have no owner: start or remove c, since"), "{exhausted}");
+    assert!(exhausted.contains("16773119 more have no owner: start or remove c, because"), "{exhausted}");
     let wanted = why(view.exactly(r(7, 7), "VNI 7"));
-    assert!(wanted.contains("start or remove c, since the ranges of removed nodes"), "{wanted}");
+    assert!(wanted.contains("start or remove c, because a removed host's ranges"), "{wanted}");
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn what_is_asked_for_is_had_from_its_owner() {
     assert_eq!(exactly(&view, r(8, 12)), ask(&[B], RangeRequest::Exactly(r(10, 12))));
     let away = why(exactly(&view, r(15, 25)));
     assert!(away.starts_with("VNI 7 belongs to c, which cannot be reached"), "{away}");
-    assert!(why(exactly(&view, r(39, 40))).contains("no node"));
+    assert!(why(exactly(&view, r(39, 40))).contains("no known host"));
     view.used = r(4, 4).into();
     assert!(why(exactly(&view, r(3, 9))).contains("in use"));
 
@@ -210,7 +210,7 @@ fn what_is_asked_for_is_had_from_its_owner() {
     c.grant(B, RangeRequest::Exactly(r(22, 23)), &RangeSet::default()).unwrap();
     c.grant(view.me, RangeRequest::Exactly(r(25, 25)), &RangeSet::default()).unwrap();
     assert_eq!(exactly(&view, r(23, 23)), ask(&[B], RangeRequest::Exactly(r(23, 23))), "from its taker");
-    assert!(why(exactly(&view, r(25, 25))).contains("on its way from c to "));
+    assert!(why(exactly(&view, r(25, 25))).contains("being transferred from c to "));
 }
 
 #[test]

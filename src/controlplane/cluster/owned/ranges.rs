@@ -25,7 +25,7 @@ impl TryFrom<(u128, u128)> for NumberRange {
 
     fn try_from((first, last): (u128, u128)) -> Result<NumberRange, String> {
         if first > last {
-            return Err(format!("a range ends at {last}, before it begins at {first}"));
+            return Err(format!("a range ends at {last}, which is before its start at {first}"));
         }
         Ok(NumberRange { first, last })
     }
@@ -207,7 +207,7 @@ impl<'de> Visitor<'de> for RangeSetVisitor {
     type Value = RangeSet;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "at most {} ranges in order that neither overlap nor touch", RangeSet::MAX)
+        write!(f, "at most {} sorted ranges that are neither overlapping nor adjacent", RangeSet::MAX)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<RangeSet, A::Error> {

@@ -115,20 +115,20 @@ impl Replica {
     /// Says what uses up a limit, and what the user can do.
     fn explain(&self, limit: WriteLimit) -> String {
         let (used, room) = self.usage(limit);
-        let taken = format!("take {} of {} MB", rounded_megabytes(used), rounded_megabytes(room));
+        let taken = format!("use {} of {} MB", rounded_megabytes(used), rounded_megabytes(room));
         match limit {
             WriteLimit::Pool => format!(
-                "networks, services and the containers beyond each host's share {taken}, the largest part written by \
-                 {}: remove unused networks and services, shorten their labels, or spread containers over more hosts",
+                "entries beyond the per-host quota {taken} (the largest user is {}): remove unused networks and \
+                 services, shorten their labels, or spread containers over more hosts",
                 self.heaviest_author_name(self.budget.share)
             ),
             WriteLimit::Total => format!(
-                "the entries of all hosts {taken}, the largest part written by {}: remove unused hosts, networks and \
+                "the entries of all hosts {taken} (the largest user is {}): remove unused hosts, networks and \
                  containers, or set up a second cluster",
                 self.heaviest_author_name(0)
             ),
             WriteLimit::EarlierVersions => format!(
-                "entries and deletions {taken}, which is all that hosts before vxmesh {} hold: upgrade {}",
+                "entries and deletions {taken}, which is the limit for hosts older than vxmesh {}: upgrade {}",
                 Release::WITH_KEY_LISTS,
                 listed(self.members_without_shares().map(|id| self.node_name(id)))
             ),

@@ -37,12 +37,11 @@ const MAX_NOISE_FRAME_DATA: usize = MAX_NOISE_FRAME_LEN - NOISE_TAG_LEN - NOISE_
 pub enum NoiseError {
     /// A message is not authentic: another key, another token, another cluster, or changed bytes.
     #[error(
-        "the other end does not have the right key, or something on the way changed its bytes: check that both hosts \
-         are of one cluster"
+        "the peer has the wrong key, or the data was modified in transit: check that both hosts are in the same cluster"
     )]
     Forged,
     /// A message was read or written out of turn, or has the wrong length.
-    #[error("the other end does not keep to the protocol: check that both hosts run the same version")]
+    #[error("the peer violated the protocol: check that both hosts run the same version")]
     Protocol,
     /// A message is longer than [`MAX_RPC_MESSAGE_LEN`].
     #[error("a message is longer than 4 MiB: send it in parts")]

@@ -112,18 +112,18 @@ impl fmt::Debug for JoinToken {
 pub enum TokenError {
     /// The text is something else.
     #[error(
-        "this is not a join token, which begins with \"{PREFIX}\": take the one that \"vxmesh cluster token\" prints \
-         on a member"
+        "this is not a join token (tokens start with \"{PREFIX}\"): run \"vxmesh cluster token\" on a cluster member \
+         to get one"
     )]
     NotAToken,
     /// The token is too short or too long.
     #[error(
-        "the join token is cut off or has something after it: copy the whole of it, {} characters",
+        "the join token is truncated or has trailing text: copy exactly the {} characters of the token",
         PREFIX.len() + 8 + 1 + 56
     )]
     Incomplete,
     /// The text has different tokens.
-    #[error("there are several join tokens: keep the one that \"vxmesh cluster token\" prints")]
+    #[error("found several join tokens: keep only the one that \"vxmesh cluster token\" prints")]
     Several,
     /// A character is wrong.
     #[error("the join token has a typo: copy it again rather than typing it")]

@@ -74,7 +74,7 @@ impl ClusterState {
             // The two phases of Paxos, by which the membership is changed.
             RpcRequest::Promise { .. } | RpcRequest::Vote { .. } => self.answer_ballot(now, peer, request),
             // These are meant for a host that waits to be admitted.
-            RpcRequest::Invite | RpcRequest::Welcome(_) => Err("this host is a member already".into()),
+            RpcRequest::Invite | RpcRequest::Welcome(_) => Err("this host is already a member".into()),
 
             // The remaining requests need the data plane or sockets, so the daemon carries them out after this call.
             // `Done` only says that the peer may make them.
@@ -100,7 +100,7 @@ impl ClusterState {
     ) -> Result<RpcResponse, String> {
         let is_new_sync = resume_after.is_none();
         if is_new_sync && self.catching_up_with(now).is_some_and(|source| source != peer) {
-            return Err("this host is getting the tables from another one".into());
+            return Err("this host is already syncing its tables from another host".into());
         }
         Ok(self.local.replica.answer_group_digests(digests, resume_after))
     }
@@ -131,7 +131,7 @@ impl ClusterState {
             Some(newcomer) if newcomer != original => {
                 self.admit_newcomer(now, newcomer, exchange, entries, Some(original))
             }
-            _ => Err("a member need not join: leave first".into()),
+            _ => Err("this host is already a member: leave the cluster before joining again".into()),
         }
     }
 
@@ -155,8 +155,8 @@ impl ClusterState {
         let key = EntryKey::OwnedRanges(self.me(), resource);
         let used = self.used(resource);
         let owned: Option<&OwnedRanges> = self.local.replica.content(&key);
-        let mut owned = owned.cloned().ok_or("this host owns no range of the requested resource")?;
-        owned.grant(to, want, &used).ok_or("this host has no free part of the requested range")?;
+        let mut owned = owned.cloned().ok_or("this host does not own any range of the requested resource")?;
+        owned.grant(to, want, &used).ok_or("this host has nothing free in the requested range")?;
         self.write(now, key, Some(EntryBody::OwnedRanges(owned)));
         Ok(RpcResponse::Entries(self.local.replica.entry(&key).cloned().into_iter().collect()))
     }
@@ -168,7 +168,7 @@ impl ClusterState {
         }
         match self.removed_by() {
             None => RpcResponse::Done,
-            Some(_) => RpcResponse::Refused("it was removed from its cluster itself".to_owned()),
+            Some(_) => RpcResponse::Refused("the contacted host was itself removed from its cluster".to_owned()),
         }
     }
 
@@ -182,7 +182,7 @@ impl ClusterState {
                 }
                 self.admit_newcomer(now, newcomer, exchange, entries, None).unwrap_or_else(RpcResponse::Refused)
             }
-            _ => RpcResponse::Refused("a host that is no member may only ask to join".into()),
+            _ => RpcResponse::Refused("a host must join the cluster before it sends other requests".into()),
         }
     }
 
@@ -280,7 +280,7 @@ impl ClusterState {
         exchange: [u8; 32],
         descriptions: &'a [SignedEntry],
     ) -> Result<&'a NodeBody, String> {
-        const MISSING: &str = "the join request lacks the node entry of its sender";
+        const MISSING: &str = "the join request is missing the sender's node entry";
 
         let entry = descriptions.iter().find(|entry| entry.key == EntryKey::Node(newcomer) && entry.author == newcomer);
         let entry = entry.ok_or(MISSING)?;
@@ -321,7 +321,7 @@ impl ClusterState {
 
             if copy_of.is_none() && node.name.eq_ignore_ascii_case(name) && self.is_visible(now, &id) {
                 return Err(format!(
-                    "a node named {} is a member already ({id:?}): restart the daemon with another --name",
+                    "a host named {} is already a member ({id:?}): restart the daemon with a different --name",
                     node.name
                 ));
             }
@@ -329,15 +329,12 @@ impl ClusterState {
             // A new host may take the address of a member that is down, but never a hidden member's placeholder
             // address.
             if node.vtep == *vtep && is_hidden(&id, node.vtep) {
-                return Err(format!(
-                    "node {} has the placeholder address {vtep}: join again, with a new id",
-                    node.name
-                ));
+                return Err(format!("host {} has the placeholder address {vtep}: join again with a new id", node.name));
             }
             if node.vtep == *vtep && (id == self.me() || self.is_up(&id)) {
                 return Err(format!(
-                    "node {} is up and has the address {vtep} too: give this host another address, or restart its \
-                     daemon with another --advertise",
+                    "host {} is up and already has the address {vtep}: give this host a different address, or restart \
+                     its daemon with a different --advertise",
                     node.name
                 ));
             }

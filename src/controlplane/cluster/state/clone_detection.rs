@@ -133,28 +133,25 @@ impl CloneDetector {
             // This host is still asking the members whether there is a copy. It is stuck if none has answered and the
             // machine-id has changed.
             CloneStatus::Asking(CloneCheck { stuck: true, .. }) => Err(format!(
-                "the data directory of node {name} may be a copy, since this machine has another machine-id than at \
-                 the last start, and no other node answers: start one, or run `vxmesh cluster recover` if the earlier \
-                 machine is lost for good, and all other nodes that are not intermittent"
+                "the data directory of host {name} may be a copy, because its machine-id changed and no other host is \
+                 reachable: start another host, or run `vxmesh cluster recover` if the original machine and all other \
+                 always-on hosts are permanently lost"
             )),
-            CloneStatus::Asking(_) => {
-                Err("this host asks the others whether it is the only one with its data directory: try again in a \
-                     moment"
-                    .to_owned())
-            }
+            CloneStatus::Asking(_) => Err("this host is still checking that no other host uses a copy of its data \
+                directory: try again in a moment"
+                .to_owned()),
 
             // Another host with the same data directory keeps the node, so this one must join as a new node.
             CloneStatus::Copy(CloneAdmission { other, refusal, .. }) => Err(format!(
-                "this host has a copy of the data directory of the host at {}, and is not admitted as a node of its \
-                 own yet: {}",
+                "this host's data directory was copied from the host at {}, and this host has not yet rejoined as a \
+                 separate member: {}",
                 other.ip(),
                 refusal.as_deref().unwrap_or("try again in a moment")
             )),
             // Both hosts are already running as the node, and neither gives way by itself.
             CloneStatus::Doubled { other, .. } => Err(format!(
-                "the host at {} runs as node {name} too, with a copy of the data directory, so neither gives \
-                 addresses: start the daemon anew on one of the two, which becomes a node of its own without \
-                 containers",
+                "the host at {} is also running as {name}, with a copy of the same data directory, so neither host can \
+                 allocate addresses: restart either daemon, and it will become a separate member with no containers",
                 other.ip()
             )),
         }

@@ -77,7 +77,7 @@ impl ClusterState {
         self.check_not_cloned()?;
         // Each removal is reported by itself.
         if self.proposer.is_removing() || self.reclaim.awaited_until.is_some() {
-            return Err("another removal is under way: try again when it has ended".to_owned());
+            return Err("another removal is in progress: try again when it has finished".to_owned());
         }
         if let Some(stranger) = nodes.iter().find(|id| **id == self.me() || !self.local.replica.is_member(id)) {
             return Err(format!("{stranger:?} is not another member of the cluster"));
@@ -247,7 +247,7 @@ impl ClusterState {
                 Ok(RpcResponse::Entries(self.local.replica.decisions_until(next - 1)))
             }
             RpcRequest::Promise { ballot, .. } | RpcRequest::Vote { ballot, .. } if ballot.by != peer => {
-                Err("this ballot belongs to another node".into())
+                Err("this ballot belongs to another host".into())
             }
             RpcRequest::Promise { number, ballot } => vote::promise(&mut self.local, number, ballot),
             RpcRequest::Vote { number, ballot, change, entries } => {
@@ -301,14 +301,14 @@ impl ClusterState {
         self.local.check_disk()?;
         if !self.until_known(now).is_zero() {
             return Err(
-                "this daemon has started a moment ago, and does not know yet which nodes answer: try again in \
-                ten seconds"
+                "this daemon has only just started and does not know yet which hosts are reachable: try again in ten \
+                 seconds"
                     .to_owned(),
             );
         }
         let removed = self.local.lost_members(now);
         if removed.is_empty() {
-            return Err("all other nodes answer, so there is nothing to recover from".to_owned());
+            return Err("all other hosts are reachable, so there is nothing to recover from".to_owned());
         }
 
         // A host that may be a copy needs this command even if it has a quorum, since `node rm` is refused there.
@@ -331,19 +331,21 @@ impl ClusterState {
     /// Fails if an ordinary removal would do, or if another member has removed nodes already.
     fn check_recovery_is_needed(&self, now: Now, may_be_copy: bool) -> Result<(), String> {
         if self.can_decide(now) && !may_be_copy {
-            let why = "more than half of the voters answer: remove the nodes that are lost with `vxmesh node rm NODE`";
+            let why = "more than half of the voters are reachable: remove the lost hosts with `vxmesh node rm NODE`";
             return Err(why.to_owned());
         }
 
         // Two recoveries would both claim the lost members' addresses.
         if let Some(ahead) = self.member_ahead(now) {
             let name = self.name_of(&ahead);
-            return Err(format!("{name} has removed nodes already, and this host has not heard which: try again"));
+            return Err(format!(
+                "{name} has removed some hosts, but this host has not received the list yet: try again"
+            ));
         }
 
         let all_voters_answer = self.voters().iter().all(|id| self.is_visible(now, id));
         if all_voters_answer && !vote::is_blocked(&self.local, now) && !may_be_copy {
-            return Err(format!("all voters answer, but {}", NO_RELAY_ADVICE));
+            return Err(format!("all voters are up, but {}", NO_RELAY_ADVICE));
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ impl ClusterState {
             return Ok(());
         }
         Err(format!(
-            "{what} needs vxmesh {} on all hosts of the cluster: upgrade {} first, or remove what is gone for good \
+            "{what} needs vxmesh {} on all hosts in the cluster: upgrade {} first, or remove permanently lost hosts \
              with `vxmesh node rm NODE`",
             release,
             listed(names)

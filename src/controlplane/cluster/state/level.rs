@@ -70,7 +70,7 @@ impl ClusterState {
             return Ok(());
         }
         Err(format!(
-            "this host runs vxmesh {theirs}, and all hosts of the cluster run {level} or later: install {level} here"
+            "this host runs vxmesh {theirs}, but all hosts in the cluster run {level} or later: install {level} here"
         ))
     }
 

@@ -199,7 +199,7 @@ impl ClusterContext {
     /// Fails if the last write to disk has failed.
     pub(super) fn check_disk(&self) -> Result<(), String> {
         match self.store_failed {
-            true => Err("this host cannot write its state at present".into()),
+            true => Err("this host cannot write its state right now".into()),
             false => Ok(()),
         }
     }

@@ -30,8 +30,8 @@ const VOTER_CHANGE_BACKOFF: Duration = Duration::from_secs(30);
 /// The limit of entries that accompany an accept request as evidence.
 const MAX_BALLOT_ENTRIES: usize = 64;
 /// Why a hidden host cannot ask the voters, and the remedy.
-pub(super) const NO_RELAY_ADVICE: &str = "no public member answers that could relay a request to the voters: bring one \
-    back, or a new one with `vxmesh cluster invite HOST`, and repeat `vxmesh node rm NODE`";
+pub(super) const NO_RELAY_ADVICE: &str = "no public member is available to relay the request to the voters: bring one \
+    back online or add one with `vxmesh cluster invite HOST`, then run `vxmesh node rm NODE` again";
 
 /// This node's state as a proposer.
 #[derive(Debug, Default)]
@@ -149,24 +149,25 @@ impl BallotAttempt {
     fn explain_failure(&self, local: &ClusterContext, now: Now) -> String {
         let lost = local.lost_members(now);
         let recovery = match lost.is_empty() {
-            true => "run `vxmesh cluster recover` if they are lost for good".to_owned(),
-            false => format!(
-                "run `vxmesh cluster recover`, which removes {}, if all these are lost for good",
-                local.names_of(&lost)
-            ),
+            true => "run `vxmesh cluster recover` if they are permanently lost".to_owned(),
+            false => {
+                format!("run `vxmesh cluster recover` to remove {} if they are permanently lost", local.names_of(&lost))
+            }
         };
 
         // A refusal is the cause only if enough voters could be reached.
         match self.refusal().filter(|_| self.has_reached_quorum()) {
-            Some(why) if vote::is_blocked(local, now) => format!(
-                "{why}, but an earlier removal of it may have been decided by voters that cannot be reached now: bring \
-                 them back, or {recovery}"
-            ),
+            Some(why) if vote::is_blocked(local, now) => {
+                format!(
+                    "{why}, but unreachable voters may already have agreed to the removal: bring them back online, or \
+                     {recovery}"
+                )
+            }
             Some(why) => why,
             None if !local.has_relay(now) => NO_RELAY_ADVICE.to_owned(),
             None => format!(
                 "more than half of the cluster's {} voters must agree, and {} cannot be reached: bring enough of them \
-                 back, or {recovery}",
+                 back online, or {recovery}",
                 self.voters.len(),
                 local.names_of(&self.unreachable_voters())
             ),
@@ -194,9 +195,9 @@ impl BallotAttempt {
         self.answers.values().flatten().find_map(|answer| match answer {
             RpcResponse::Refused(why) => Some(why.clone()),
             RpcResponse::Promise(record) if record.promised != self.ballot => {
-                Some("another decision is being made".to_owned())
+                Some("another cluster decision is in progress".to_owned())
             }
-            RpcResponse::Entries(_) => Some("another decision was made".to_owned()),
+            RpcResponse::Entries(_) => Some("another cluster decision was made first".to_owned()),
             _ => None,
         })
     }
@@ -306,7 +307,7 @@ impl PaxosProposer {
         let me = local.me();
         if change.removed.contains(&me) {
             // This node must not propose its own removal: once removed, it could tell nobody of the decision.
-            let why = "this host may have been removed already: run the command on another host";
+            let why = "this host may already have been removed: run the command on another host";
             attempt.answers.insert(me, Some(RpcResponse::Refused(why.to_owned())));
             self.end_attempt(local, now, &attempt);
             return None;
@@ -355,7 +356,7 @@ impl PaxosProposer {
         proposal.next = retry_at;
 
         let Some(round) = attempt.next_round() else {
-            let why = "a member has used up the ballots for the next decision: cut that member off, and run \
+            let why = "a member has used up all ballot numbers for the next decision: disconnect that member, and run \
                 `vxmesh cluster recover`";
             return self.give_up(local, now, why.to_owned());
         };

@@ -222,7 +222,7 @@ pub(super) fn digest_of_ranges(local: &ClusterContext) -> u64 {
 pub(super) fn tell_ranges(local: &ClusterContext, number: u64) -> Result<RpcResponse, String> {
     match local.replica.node(&local.me()) {
         Some(node) if node.settled >= number => Ok(RpcResponse::Ranges(digest_of_ranges(local))),
-        _ => Err("this host has not heard of the removal yet".into()),
+        _ => Err("this host has not been notified of the removal yet".into()),
     }
 }
 

@@ -58,10 +58,10 @@ fn own_record(local: &ClusterContext, number: u64, ballot: Ballot) -> Result<Acc
     let me = local.me();
     let name = &local.own.name;
     if number > local.replica.next_decision() {
-        return Err(format!("{name} has not heard of the latest decision yet"));
+        return Err(format!("{name} has not received the latest decision yet"));
     }
     if !local.voters().contains(&me) {
-        return Err(format!("{name} does not vote"));
+        return Err(format!("{name} is not a voter"));
     }
     Ok(record_of(local, &me, number).cloned().unwrap_or_else(|| AcceptorState::new(number, ballot)))
 }
@@ -76,20 +76,20 @@ fn record_of<'a>(local: &'a ClusterContext, id: &NodeId, number: u64) -> Option<
 fn veto_reason(local: &ClusterContext, now: Now, change: &MembershipChange) -> Option<String> {
     let me = local.me();
     if !change.removed.iter().chain(&change.voters).all(|id| local.replica.is_member(id)) {
-        return Some("a proposed voter or a node to remove is not a member of the cluster".to_owned());
+        return Some("a proposed voter or a host to be removed is not a member of the cluster".to_owned());
     }
 
     for id in &change.removed {
         let is_leaving = local.replica.node(id).is_some_and(|node| node.leaving);
         if is_present(local, now, id) && !is_leaving {
-            return Some(format!("{} still hears from {}", local.name_of(&me), local.name_of(id)));
+            return Some(format!("{} can still reach {}", local.name_of(&me), local.name_of(id)));
         }
     }
 
     let doubted = doubted_voter(local, now, change).filter(|_| !is_half_decided(local, now, change));
     let removed_voter = change.voters.intersection(&change.removed).next().copied();
     let disputed = doubted.or(removed_voter)?;
-    Some(format!("{} does not agree about the vote of {}", local.name_of(&me), local.name_of(&disputed)))
+    Some(format!("{} disagrees about whether {} should be a voter", local.name_of(&me), local.name_of(&disputed)))
 }
 
 fn is_present(local: &ClusterContext, now: Now, id: &NodeId) -> bool {

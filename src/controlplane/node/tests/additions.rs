@@ -150,8 +150,8 @@ fn an_allowed_address_is_nobodys_own() {
     assert_eq!(second.addresses, ["10.1.0.4".parse::<IpAddr>().unwrap()]);
     for (taken, says) in [
         ("10.1.0.1/32", "gateway's"),
-        ("10.1.0.2/32", "endpoint c1's own"),
-        ("10.1.0.9/24", "write 10.1.0.9 for the address"),
+        ("10.1.0.2/32", "assigned to endpoint c1 and cannot be shared"),
+        ("10.1.0.9/24", "use 10.1.0.9 for the single address"),
     ] {
         let why = try_allow(&mut host, &network, 3, &[taken]).unwrap_err();
         assert!(why.contains(says), "{why}");

@@ -316,7 +316,7 @@ fn a_container_whose_rules_are_incomplete_gets_no_further_endpoint() {
 
     let second = begin(host, &network, 3);
     let refusal = host.complete_attach(NOW, second.clone(), EndpointPolicy::default(), |_| ()).unwrap_err();
-    assert!(refusal.to_string().contains("the rules of c2 have not reached this host"), "{refusal}");
+    assert!(refusal.to_string().contains("the rules for c2 have not reached this host"), "{refusal}");
     host.publish_endpoint(NOW, &second);
     assert!(!host.is_published(&second));
 }
@@ -612,7 +612,7 @@ fn a_label_that_ends_as_a_port_does_gets_a_note() {
     let client = join(host, &network, 3, team("video"), None);
     let notes = |host: &NodeState, rule: &str| host.notes_on_rules(&rules(&[rule])).concat();
 
-    assert!(notes(host, "deny image=redis:7").ends_with("write image=redis:7:1-65535"));
+    assert!(notes(host, "deny image=redis:7").ends_with("use image=redis:7:1-65535"));
     assert_eq!(notes(host, "deny image=redis:8"), "no container has the label image=redis yet");
     assert_eq!(notes(host, "deny team=video:80"), "");
 

@@ -182,7 +182,7 @@ fn long_lists_are_refused_before_anything_else() {
     let new = NewEndpoint { aliases: names.clone(), ..NewEndpoint::default() };
     refusals.push(host.attach(NOW, &web, &new, &Id([8; 32]), &attachment("eth0"), CREATED).unwrap_err());
     for refusal in refusals {
-        assert!(format!("{refusal:?}").contains("the request names 5000"), "{refusal:?}");
+        assert!(format!("{refusal:?}").contains("the request lists 5000"), "{refusal:?}");
     }
     let ports = vec![json!({"published": 80, "target": 80, "mode": "host"}); 300];
     let refusal = update_service(&mut host, json!({"published_add": ports})).unwrap_err();

@@ -73,7 +73,8 @@ impl Tables {
         let mut services = self.services().filter(|s| s.is_on(&net.id));
         match services.find(|s| s.is_called(name) || (own && s.has_alias(name))) {
             Some(service) => Err(Refusal::Conflict(format!(
-                "{name} is a name of service {} on network {}: choose another, also for a backend (--service {})",
+                "the name {name} is already used by service {} on network {}: choose another name; even a backend \
+                 (--service {}) needs its own name",
                 service.name, net.name, service.name
             ))),
             None => Ok(()),
@@ -87,7 +88,7 @@ impl Tables {
         self.check_dns_name(net, name, true)?;
         if let Some(other) = self.namesake(net, name) {
             return Err(Refusal::Conflict(format!(
-                "endpoint {} exists already on network {}: choose another name, or detach it first",
+                "endpoint {} already exists on network {}: choose another name, or detach it first",
                 other.name, net.name
             )));
         }
@@ -156,7 +157,7 @@ impl Tables {
     fn check_address(&self, net: &NetworkRecord, before: &[IpAddr], ip: IpAddr) -> Result<(), Refusal> {
         let Some(pool) = net.pool_of(ip) else {
             return Err(Refusal::Invalid(format!(
-                "address {ip} lies outside the subnets of network {} ({})",
+                "address {ip} is outside the subnets of network {} ({})",
                 net.name,
                 listed(net.pools.iter().map(|p| p.net.to_string()))
             )));
@@ -169,7 +170,8 @@ impl Tables {
         }
         if let Some(other) = before.iter().find(|b| pool.net.contains(*b)) {
             return Err(Refusal::Invalid(format!(
-                "addresses {other} and {ip} are in one subnet ({}): an endpoint has one in each",
+                "addresses {other} and {ip} are in the same subnet ({}): an endpoint can only have one address per \
+                 subnet",
                 pool.net
             )));
         }
@@ -190,7 +192,7 @@ impl Tables {
 
     fn check_mac(&self, net: &NetworkRecord, mac: Mac) -> Result<Mac, Refusal> {
         if !mac.is_unicast() {
-            let what = if mac.is_multicast() { "a group's address" } else { "all zero" };
+            let what = if mac.is_multicast() { "a multicast address" } else { "all zero" };
             return Err(Refusal::Invalid(format!(
                 "MAC {mac} is {what}: use one whose first byte is even, such as 02:42:0a:00:00:02"
             )));
@@ -229,7 +231,7 @@ impl Tables {
     fn check_allowed(&self, net: &NetworkRecord, allowed: &[IpNet]) -> Result<(), Refusal> {
         if allowed.len() > MAX_ALLOWED_PREFIXES {
             return Err(Refusal::Invalid(format!(
-                "an endpoint can have {MAX_ALLOWED_PREFIXES} allowed addresses at most: allow a prefix such as \
+                "an endpoint can have at most {MAX_ALLOWED_PREFIXES} allowed addresses: allow a prefix such as \
                  10.0.0.0/24 instead"
             )));
         }
@@ -239,7 +241,7 @@ impl Tables {
     fn check_allowed_prefix(&self, net: &NetworkRecord, prefix: IpNet) -> Result<(), Refusal> {
         if prefix != prefix.trunc() {
             return Err(Refusal::Invalid(format!(
-                "{prefix} is an address with the length of its subnet: write {} for the address, or {} for the subnet",
+                "{prefix} has host bits set: use {} for the single address, or {} for the whole subnet",
                 prefix.addr(),
                 prefix.trunc()
             )));
@@ -247,10 +249,10 @@ impl Tables {
         let Some(ip) = single(prefix) else { return Ok(()) };
         let reserved = net.pool_of(ip).and_then(|pool| pool.reserved(ip));
         if let Some(what) = reserved {
-            return Err(Refusal::Invalid(format!("address {ip} is {what}: no container can have it")));
+            return Err(Refusal::Invalid(format!("address {ip} is {what}: it cannot be assigned to a container")));
         }
         let Some(holder) = self.address_holder(net, ip) else { return Ok(()) };
-        Err(Refusal::Conflict(format!("address {ip} is {holder}'s own and cannot move: choose another")))
+        Err(Refusal::Conflict(format!("address {ip} is assigned to {holder} and cannot be shared: choose another")))
     }
 
     /// The endpoint or the service that has an address. A service keeps its address when it leaves the network.

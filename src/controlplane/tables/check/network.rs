@@ -23,7 +23,7 @@ impl Tables {
         check_options(&new.options)?;
         if new.subnets.is_empty() && (!new.gateways.is_empty() || new.ip_range.is_some()) {
             return Err(Refusal::Invalid(
-                "a gateway or an address range needs its subnet: give --subnet too".to_owned(),
+                "a gateway or an address range requires a subnet: specify --subnet too".to_owned(),
             ));
         }
         if let Some(vni) = new.vni {
@@ -45,7 +45,7 @@ impl Tables {
         match self.networks.values().find(|other| other.name.eq_ignore_ascii_case(name) && Some(&other.id) != of) {
             None => Ok(()),
             Some(old) => Err(Refusal::Conflict(format!(
-                "network {} exists already ({}): choose another name, or remove it first",
+                "network {} already exists ({}): choose another name, or remove it first",
                 old.name,
                 old.id.short()
             ))),
@@ -82,7 +82,7 @@ impl Tables {
         let users = match (held.len(), services.len()) {
             (0, 0) => return Ok(()),
             (0, count) => format!(
-                "{} {}: remove with `vxmesh service rm SERVICE`, or take off the network with `vxmesh service update \
+                "{} {}: remove each with `vxmesh service rm SERVICE`, or disconnect it with `vxmesh service update \
                  SERVICE --network-rm {name}`",
                 if count == 1 { "service" } else { "services" },
                 listed(services.iter().map(|s| &s.name))
@@ -122,7 +122,8 @@ impl Tables {
         let smallest = smallest_mtu(pools.iter().any(|p| p.gateway.is_ipv6()));
         if mtu < smallest {
             return Err(Refusal::Conflict(format!(
-                "network {} has an MTU of {mtu}, and IPv6 needs at least {smallest}: create another network for it",
+                "network {} has an MTU of {mtu}, but IPv6 needs at least {smallest}: create a separate network for \
+                 IPv6",
                 network.name
             )));
         }
@@ -134,10 +135,7 @@ impl Tables {
         for &net in &new.subnets {
             check_subnet(net)?;
             if let Some(other) = pools.iter().find(|p| overlap(p.net, net)) {
-                return Err(Refusal::Invalid(format!(
-                    "subnets {} and {net} overlap: give each network distinct subnets",
-                    other.net
-                )));
+                return Err(Refusal::Invalid(format!("subnets {} and {net} overlap: change one of them", other.net)));
             }
             self.check_overlap(net, host_routes)?;
             pools.push(IpamPool { net, gateway: default_gateway(net), range: None });
@@ -206,12 +204,12 @@ fn place_gateways(pools: &mut [IpamPool], gateways: &[IpAddr]) -> Result<(), Ref
     for &gateway in gateways {
         let Some(pool) = pools.iter_mut().find(|p| p.net.contains(&gateway)) else {
             return Err(Refusal::Invalid(format!(
-                "gateway {gateway} lies outside the network's subnets ({})",
+                "gateway {gateway} is outside the network's subnets ({})",
                 listed(pools.iter().map(|p| p.net.to_string()))
             )));
         };
         if placed.iter().any(|g| pool.net.contains(g)) {
-            return Err(Refusal::Invalid(format!("subnet {} is given two gateways: leave one out", pool.net)));
+            return Err(Refusal::Invalid(format!("subnet {} has two gateways: specify only one", pool.net)));
         }
         if gateway != pool.gateway
             && let Some(what) = pool.reserved(gateway)
@@ -238,7 +236,7 @@ fn place_range(pools: &mut [IpamPool], range: Option<IpNet>) -> Result<(), Refus
             Ok(())
         }
         None => Err(Refusal::Invalid(format!(
-            "address range {range} lies outside the network's subnets: give a part of one of them"
+            "address range {range} is outside the network's subnets: specify a range within one of them"
         ))),
     }
 }

@@ -18,7 +18,7 @@ impl Tables {
         let others = self.services_sharing_names(service);
         if let Some(other) = others.iter().find(|other| other.name.eq_ignore_ascii_case(&service.name)) {
             return Err(Refusal::Conflict(format!(
-                "service {} exists already ({}): choose another name, or remove it first",
+                "service {} already exists ({}): choose another name, or remove it first",
                 other.name,
                 other.id.short()
             )));
@@ -55,8 +55,8 @@ impl Tables {
         let Some((endpoint, what, name)) = clash else { return Ok(()) };
         let network = self.network_name(network);
         Err(Refusal::Conflict(format!(
-            "{name} is the {what} of endpoint {} on network {network}, and would be that of service {} too: \
-             choose another, or detach that endpoint",
+            "{name} is already the {what} of endpoint {} on network {network}, so service {} cannot use it: choose \
+             another name, or detach that endpoint",
             endpoint.name, service.name
         )))
     }
@@ -71,7 +71,7 @@ fn check_beside(service: &ServiceRecord, other: &ServiceRecord) -> Result<(), Re
     let name = if other.has_alias(&service.name) { Some(&service.name) } else { alias };
     match name {
         Some(name) => Err(Refusal::Conflict(format!(
-            "{name} is a name of service {} already, on a network that both are on: choose another",
+            "the name {name} is already used by service {} on the same network: choose another",
             other.name
         ))),
         None => Ok(()),

@@ -23,7 +23,7 @@ fn by_number<'a>(owners: impl Iterator<Item = PortPublisher<'a>>) -> PortsByNumb
 fn already_published(port: &Published, owner: PortPublisher<'_>) -> Refusal {
     let number = port.published.unwrap_or_default();
     let protocol = port.protocol;
-    Refusal::Conflict(format!("port {number}/{protocol} is published by {} already: choose another", owner.name()))
+    Refusal::Conflict(format!("port {number}/{protocol} is already published by {}: choose another", owner.name()))
 }
 
 /// Fails if one of `ports` clashes with one that is `taken`, or with another of `ports`.
@@ -36,7 +36,7 @@ fn check_clashes<'a>(ports: &'a [Published], mut taken: PortsByNumber<'a>) -> Re
             None => same.push((None, port)),
             Some((None, _)) => {
                 return Err(Refusal::Invalid(format!(
-                    "port {port} is published twice: publish it once, or take it off first"
+                    "port {port} is published twice: specify it only once, or unpublish it first"
                 )));
             }
             Some((Some(other), _)) => return Err(already_published(port, *other)),
@@ -141,7 +141,7 @@ impl Tables {
             let free = numbers.find(|number| taken.insert((port.protocol, *number)));
             port.published = Some(free.ok_or_else(|| {
                 Refusal::Conflict(format!(
-                    "all ports from {} to {} are published: name another port",
+                    "all ports from {} to {} are already published: specify a port explicitly",
                     AUTO_PORT_RANGE.start(),
                     AUTO_PORT_RANGE.end()
                 ))

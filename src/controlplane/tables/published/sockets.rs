@@ -40,7 +40,7 @@ pub struct PublishedPortState {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PortClosedReason {
     /// The edge carries TCP and UDP only.
-    #[error("ports of {} are not opened on hosts", .0.to_string().to_uppercase())]
+    #[error("{} ports cannot be opened on hosts", .0.to_string().to_uppercase())]
     Protocol(Protocol),
     /// Internal networks have no clients outside.
     #[error("its networks are internal")]
@@ -52,16 +52,16 @@ pub enum PortClosedReason {
     #[error("no container on this host is ready")]
     IdleHere,
     /// The port belongs to an address or interface of other hosts.
-    #[error("this host has no address {0}")]
+    #[error("this host does not have the address {0}")]
     Elsewhere(Bind),
     /// Another service or endpoint published the port earlier, during a partition.
-    #[error("{0} has it")]
+    #[error("it is in use by {0}")]
     Taken(String),
     /// Containers on several hosts publish the port, and this host forwards it to another one.
-    #[error("on this host, the port leads to {0}")]
+    #[error("on this host, the port forwards to {0}")]
     Shared(String),
     /// The container publishes the port on several networks, and clients come through another one.
-    #[error("the port leads to the container on network {0}")]
+    #[error("the port forwards to the container on network {0}")]
     OtherNetwork(String),
 }
 

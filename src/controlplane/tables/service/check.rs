@@ -32,15 +32,17 @@ impl ServiceBody {
         }
 
         if self.affinity.is_some_and(|seconds| !(1..=MAX_SERVICE_TIMEOUT_SECS).contains(&seconds)) {
-            return Err(invalid(format!("an affinity lasts from 1 to {MAX_SERVICE_TIMEOUT_SECS} seconds")));
+            return Err(invalid(format!(
+                "the affinity timeout must be between 1 and {MAX_SERVICE_TIMEOUT_SECS} seconds"
+            )));
         }
         if self.drain > MAX_SERVICE_TIMEOUT_SECS {
-            return Err(invalid(format!("draining may take {MAX_SERVICE_TIMEOUT_SECS} seconds at most")));
+            return Err(invalid(format!("the drain timeout must be at most {MAX_SERVICE_TIMEOUT_SECS} seconds")));
         }
 
         let networks: BTreeSet<&Id> = self.networks.iter().into_set();
         if networks.len() < self.networks.len() {
-            return Err(invalid("a network is named twice: name it once"));
+            return Err(invalid("a network is listed twice: list each network only once"));
         }
         for (what, count, max) in [
             ("aliases", self.aliases.len(), MAX_SERVICE_LIST_LEN),
@@ -49,7 +51,7 @@ impl ServiceBody {
             ("weights", self.weights.len(), MAX_SERVICE_WEIGHTS),
         ] {
             if count > max {
-                return Err(invalid(format!("service {} would have {count} {what}: {max} is the most", self.name)));
+                return Err(invalid(format!("service {} would have {count} {what}: the maximum is {max}", self.name)));
             }
         }
         Ok(())
@@ -66,8 +68,8 @@ impl ServiceRecord {
             (Mode::Dnsrr, None, _) => "a scheduler (--scheduler rr)",
         };
         Err(invalid(format!(
-            "service {} would have {what}, which mode dnsrr cannot honour, because clients choose among the \
-             addresses themselves: leave it out, or use --endpoint-mode vip",
+            "service {} cannot have {what} in dnsrr mode, because clients choose the backend themselves: remove the \
+             setting, or use --endpoint-mode vip",
             self.name
         )))
     }
@@ -88,7 +90,7 @@ impl ServiceRecord {
     fn check_reachable(&self) -> Result<(), Refusal> {
         match self.published.iter().find(|port| port.mode == PublishMode::Ingress && port.protocol.opens_on_hosts()) {
             Some(port) if self.mode == Mode::Dnsrr => Err(Refusal::Invalid(format!(
-                "service {} would publish {port} on every host, but has no virtual IP in mode dnsrr: publish \
+                "service {} cannot publish {port} on every host, because it has no virtual IP in dnsrr mode: publish \
                  it with mode=host, or use --endpoint-mode vip",
                 self.name
             ))),
@@ -105,15 +107,18 @@ impl Health {
         };
         let printable = path.bytes().all(|b| b.is_ascii_graphic());
         let problem = if port == 0 {
-            "port 0 is no port: check one from 1 to 65535".to_owned()
+            "0 is not a valid port for a health check: use a port from 1 to 65535".to_owned()
         } else if !path.starts_with('/') || !printable || path.len() > MAX_HEALTH_PATH_LEN {
-            format!("{path:?} is no path: begin with \"/\" and use at most {MAX_HEALTH_PATH_LEN} printable characters")
+            format!(
+                "{path:?} is not a valid path: it must start with \"/\" and have at most {MAX_HEALTH_PATH_LEN} \
+                 printable characters"
+            )
         } else if !(100..=3_600_000).contains(&self.interval_ms) {
-            "the interval of a health check is from 100ms to 1h".to_owned()
+            "the health check interval must be between 100ms and 1h".to_owned()
         } else if !(10..=60_000).contains(&self.timeout_ms) {
-            "the timeout of a health check is from 10ms to 60s".to_owned()
+            "the health check timeout must be between 10ms and 60s".to_owned()
         } else if self.retries == 0 {
-            "a health check has at least one try: retries=1".to_owned()
+            "a health check needs at least one attempt: use retries=1 or more".to_owned()
         } else {
             return Ok(());
         };
@@ -129,8 +134,8 @@ fn check_service_name(name: &str) -> Result<(), Refusal> {
     let all = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-".contains(&b));
     if !ends || !all || name.len() > 63 {
         return Err(invalid(format!(
-            "{name:?} cannot be the name of a service: use 1 to 63 letters, digits, \"_\" and \"-\", beginning \
-             and ending with a letter or digit"
+            "{name:?} is not a valid service name: use 1 to 63 letters, digits, \"_\" and \"-\", beginning and ending \
+             with a letter or digit"
         )));
     }
     check_not_tasks(name)
@@ -145,7 +150,7 @@ fn check_alias(alias: &str) -> Result<(), Refusal> {
 fn check_not_tasks(name: &str) -> Result<(), Refusal> {
     if name.eq_ignore_ascii_case("tasks") || strip_tasks(name).is_some() {
         return Err(invalid(format!(
-            "{name:?} cannot be a name of a service: tasks.NAME stands for the endpoints of service NAME"
+            "{name:?} cannot be used as a service name: tasks.NAME is reserved for the endpoints of service NAME"
         )));
     }
     Ok(())

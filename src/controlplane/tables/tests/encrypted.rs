@@ -49,7 +49,7 @@ fn the_seal_takes_its_part_of_the_mtu() {
     let asked = |mtu| NewNetwork { mtu: Some(mtu), ..encrypted("b", "", &["10.2.0.0/24"]) };
     refused(
         create(&mut tables, 2, asked(1425)),
-        "the largest possible is 1424, because 192.0.2.1 has an MTU of 1500 and the encrypted tunnel takes 76",
+        "the maximum is 1424, because 192.0.2.1 has an MTU of 1500 and the encrypted tunnel adds 76",
     );
     let small = create(&mut tables, 2, asked(1400)).unwrap();
     assert_eq!(tables.mtu(&small), 1400);
@@ -78,7 +78,7 @@ fn narrow_paths_are_as_much_narrower() {
 fn who_is_no_member_takes_no_part() {
     let (mut tables, red) = red();
     let add = tables.add_foreign(&red.id, ip("192.0.2.9"));
-    refused(add, "network red is encrypted, and what is no member of the cluster has no key");
+    refused(add, "network red is encrypted, and only cluster members have its keys");
     assert!(tables.foreign(&red.id).is_empty());
 }
 

@@ -35,10 +35,10 @@ fn ports_are_published_once() {
         let mut ports = ports.to_vec();
         tables.assign_ports(&id(3), &mut ports).map(|()| ports)
     };
-    refused(settle(&[Published::tcp(80, 1)]), "port 80/tcp is published by service shop");
+    refused(settle(&[Published::tcp(80, 1)]), "port 80/tcp is already published by service shop");
     refused(settle(&[Published::tcp(1, 2), Published::tcp(1, 3)]), "is published twice");
-    refused(settle(&[Published::tcp(0, 2)]), "port 0 is no port");
-    refused(settle(&vec![Published::tcp(None, 2); 20_001]), "20000 is the most");
+    refused(settle(&[Published::tcp(0, 2)]), "0 is not a valid port");
+    refused(settle(&vec![Published::tcp(None, 2); 20_001]), "the maximum is 20000");
     let chosen = settle(&[Published::tcp(None, 1), Published::tcp(None, 1)]).unwrap();
     assert_eq!(chosen, [Published::tcp(30_000, 1), Published::tcp(30_001, 1)]);
     // A service keeps what it has.
@@ -129,7 +129,7 @@ fn a_port_is_bound_to_an_address_or_an_interface() {
         [
             "127.0.0.1:80>10.1.0.10:8080",
             "192.0.2.1:80>10.1.0.10:8080",
-            "this host has no address 192.0.2.9",
+            "this host does not have the address 192.0.2.9",
             "198.51.100.1:80>10.1.0.10:8080",
         ]
     );
@@ -178,7 +178,7 @@ fn near(tables: &mut Tables, n: u8, port: &Published) -> Result<(), Refusal> {
 fn each_host_leads_a_port_to_its_own_container() {
     let mut tables = web();
     let port = Published::tcp(80, 8080);
-    let shared = "on this host, the port leads to endpoint";
+    let shared = "on this host, the port forwards to endpoint";
     for n in [2, 3] {
         tables.put_endpoint(far(n, &port));
     }
@@ -188,7 +188,7 @@ fn each_host_leads_a_port_to_its_own_container() {
     let own = "0.0.0.0:80>10.1.0.10:8080 [::]:80>[fd00::a]:8080";
     let led = [own.to_owned(), format!("{shared} c10"), format!("{shared} c10")];
     assert_eq!(port_states(&mut tables), led);
-    refused(near(&mut tables, 11, &port), "port 80/tcp is published by endpoint c10 already");
+    refused(near(&mut tables, 11, &port), "port 80/tcp is already published by endpoint c10:");
     // Containers that call another host get that host's container.
     let openings_here = tables.published_port_states(&self::own());
     let called = tables.called(&openings_here, &self::own());
@@ -214,14 +214,17 @@ fn a_port_of_one_address_and_one_of_all_cannot_be_open_together() {
     tables.put_endpoint(far(2, &Published::tcp(80, 8080)));
     tables.put_endpoint(far(3, &bound("127.0.0.1")));
     near(&mut tables, 10, &bound("192.0.2.1")).unwrap();
-    let led =
-        ["192.0.2.1:80>10.1.0.10:8080", "on this host, the port leads to endpoint c10", "127.0.0.1:80>10.1.0.3:8080"];
+    let led = [
+        "192.0.2.1:80>10.1.0.10:8080",
+        "on this host, the port forwards to endpoint c10",
+        "127.0.0.1:80>10.1.0.3:8080",
+    ];
     assert_eq!(port_states(&mut tables), led);
     let udp = Published { protocol: Protocol::Udp, ..Published::tcp(80, 53) };
     near(&mut tables, 11, &udp).unwrap();
     publish(&mut tables, &[]);
     let taken = tables.assign_ports(&id(2), &mut [Published::tcp(80, 1)]);
-    refused(taken, "port 80/tcp is published by endpoint");
+    refused(taken, "port 80/tcp is already published by endpoint");
 }
 
 #[test]

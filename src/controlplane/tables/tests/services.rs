@@ -203,12 +203,12 @@ fn names_that_would_be_ambiguous_are_refused() {
         ..service(3, name)
     };
     for (new, part) in [
-        (new("Shop", &[]), "service shop exists already (0200"),
-        (new("FRONT", &[]), "FRONT is a name of service shop"),
-        (new("new", &["shop"]), "shop is a name of service shop"),
-        (new("box1", &[]), "box1 is the name of endpoint box1 on network web"),
-        (new("DB", &[]), "db is the alias of endpoint box1"),
-        (new("new", &["Box1"]), "box1 is the name of endpoint box1"),
+        (new("Shop", &[]), "service shop already exists (0200"),
+        (new("FRONT", &[]), "FRONT is already used by service shop"),
+        (new("new", &["shop"]), "shop is already used by service shop"),
+        (new("box1", &[]), "box1 is already the name of endpoint box1 on network web"),
+        (new("DB", &[]), "db is already the alias of endpoint box1"),
+        (new("new", &["Box1"]), "box1 is already the name of endpoint box1"),
     ] {
         refused(tables.check_service(&new), part);
     }
@@ -218,14 +218,14 @@ fn names_that_would_be_ambiguous_are_refused() {
     // On another network, only the service's own name can conflict.
     let elsewhere = |new: ServiceRecord| ServiceRecord { networks: vec![id(9)], ..new };
     tables.check_service(&elsewhere(new("front", &["box1"]))).unwrap();
-    refused(tables.check_service(&elsewhere(new("shop", &[]))), "exists already");
+    refused(tables.check_service(&elsewhere(new("shop", &[]))), "already exists");
 
     for (new, part) in [
-        (endpoint("SHOP"), "SHOP is a name of service shop on network web"),
-        (endpoint("front"), "front is a name of service shop"),
-        (endpoint("tasks.shop"), "tasks.shop is a name of service shop"),
-        (NewEndpoint { aliases: vec!["shop".into()], ..endpoint("c") }, "shop is a name of"),
-        (NewEndpoint { aliases: vec!["Tasks.front".into()], ..endpoint("c") }, "is a name of"),
+        (endpoint("SHOP"), "SHOP is already used by service shop on network web"),
+        (endpoint("front"), "front is already used by service shop"),
+        (endpoint("tasks.shop"), "tasks.shop is already used by service shop"),
+        (NewEndpoint { aliases: vec!["shop".into()], ..endpoint("c") }, "shop is already used by"),
+        (NewEndpoint { aliases: vec!["Tasks.front".into()], ..endpoint("c") }, "is already used by"),
     ] {
         refused(add(&mut tables, 1, 11, new), part);
     }
@@ -239,7 +239,7 @@ fn a_port_on_every_host_needs_a_virtual_ip_also_behind_one_of_sctp() {
     let with = |published| ServiceRecord { mode: Mode::Dnsrr, published, ..service(2, "shop") };
     tables().check_service(&with(vec![port(Protocol::Sctp)])).unwrap();
     let both = with(vec![port(Protocol::Sctp), port(Protocol::Tcp)]);
-    refused(tables().check_service(&both), "has no virtual IP in mode dnsrr");
+    refused(tables().check_service(&both), "has no virtual IP in dnsrr mode");
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn services_are_found_by_name_then_id_then_prefix() {
     refused(tables.service("x"), "there is no service \"x\": `vxmesh service ls`");
     // Two parts of a split cluster have each created a service.
     put(&mut tables, service(0x22, "Shop"), &[]);
-    refused(tables.service("shop"), "several services shop: 200000000000, 220000000000");
+    refused(tables.service("shop"), "several services named shop: 200000000000, 220000000000");
     assert_eq!(tables.service("22").unwrap().name, "Shop");
 }
 

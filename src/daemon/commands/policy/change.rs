@@ -42,7 +42,7 @@ impl Control {
         let subjects = match &change.subject {
             Some(text) => self.find_subjects(text)?,
             None if change.add.is_empty() && !change.replace => Vec::new(),
-            None => return Err(Error::invalid("rules need a subject: name a container, service, network or label")),
+            None => return Err(Error::invalid("rules need a subject: specify a container, service, network or label")),
         };
 
         // A rule to remove may be new on another host, and a replacement must know all that it replaces.
@@ -170,7 +170,7 @@ fn rules_named_for_removal<'a>(
             Some(rule) => found.push(rule),
             None if subjects.is_empty() => {
                 return Err(Refusal::NotFound(format!(
-                    "there is no rule {word:?}: give an id from `vxmesh policy ls`, a subject and its targets, or a \
+                    "there is no rule {word:?}: specify an id from `vxmesh policy ls`, a subject and its targets, or a \
                      subject and --all"
                 )));
             }
@@ -229,7 +229,7 @@ fn rule_with_id_prefix<'a>(
     let mut matching = by_id.range(word.to_owned()..).take_while(|(id, _)| id.starts_with(word));
     let Some((_, first)) = matching.next() else { return Ok(None) };
     if matching.next().is_some() {
-        return Err(Refusal::Conflict(format!("{word:?} begins the ids of several rules: give more digits")));
+        return Err(Refusal::Conflict(format!("the id prefix {word:?} matches several rules: use a longer prefix")));
     }
     Ok(Some(*first))
 }

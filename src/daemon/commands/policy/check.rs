@@ -99,7 +99,10 @@ impl Control {
         let state = self.lock();
         let containers = containers_of(&state.node, &subjects);
         if containers.is_empty() {
-            return Err(Error::conflict(format!("{} has no container to check: attach one", check.subject)));
+            return Err(Error::conflict(format!(
+                "{} has no container to check: attach a container first",
+                check.subject
+            )));
         }
 
         let paths = paths_to_peer(&state.node, &containers, &peer, &domain_addresses, check)?;
@@ -110,7 +113,7 @@ impl Control {
         // Docker's bridge.
         let is_egress_refused = paths.leave_overlay && ruling.direction == Direction::Egress && !ruling.passes();
         if is_egress_refused && let Some(bypass) = uncovered_interface(&state, ruling.by) {
-            let reason = format!("{} -> {target} can pass in spite of the rules: {}", check.subject, bypass.what);
+            let reason = format!("{} -> {target} can bypass the rules: {}", check.subject, bypass.what);
             return Ok(api::PolicyDecision { allowed: true, reason, ..Default::default() });
         }
         Ok(decision(&state.node.tables, check, target, &ruling))
@@ -162,7 +165,10 @@ fn uncovered_interface<'a>(state: &'a DaemonState, endpoint: &EndpointRecord) ->
 fn one_target(node: &NodeState, check: &api::PolicyCheck) -> Result<Target, Error> {
     match node.resolve_rules(&[RuleSpec::new(Action::Allow, check.direction, &check.target)])?.as_slice() {
         [Rule { target, .. }] if target.ports.range.is_none_or(|(first, last)| first == last) => Ok(target.clone()),
-        _ => Err(Error::invalid(format!("{:?} is more than one connection: check one target and port", check.target))),
+        _ => Err(Error::invalid(format!(
+            "{:?} covers more than one connection: specify a single target and port",
+            check.target
+        ))),
     }
 }
 
@@ -376,11 +382,13 @@ fn outside<'a>(peer: &Peer, resolved: &[IpAddr], check: &api::PolicyCheck) -> Re
         Peer::Prefix(net) if is_single(peer) => (vec![net.addr()], Vec::new()),
         Peer::Name(_) | Peer::Label(..) => {
             let subject = &check.subject;
-            return Err(Error::conflict(format!("{peer} is on no network of {subject}: see `vxmesh endpoint ls`")));
+            return Err(Error::conflict(format!(
+                "{peer} does not share a network with {subject}: see `vxmesh endpoint ls`"
+            )));
         }
         _ => {
             return Err(Error::invalid(format!(
-                "{peer} stands for many hosts: check one domain, address, container or service"
+                "{peer} matches multiple hosts: specify a single domain, address, container or service"
             )));
         }
     };
@@ -402,7 +410,7 @@ fn judge_paths<'a>(
         None => default_ports(&state.node.tables, &paths.groups, peer, protocol),
     };
     let Some((port, ruling)) = judge_ports(state, &paths.groups, check.direction, protocol, &ports_to_try) else {
-        return Err(Error::conflict(format!("{} has nothing to check", check.subject)));
+        return Err(Error::conflict(format!("there is nothing to check for {}", check.subject)));
     };
 
     // `default_ports` gives `NO_PORT` for ICMP.
@@ -532,8 +540,8 @@ fn private_address_obstacle(
 
     let ip = attempt.peer;
     Some(format!(
-        "{name} has the address {ip}, and a rule by name opens neither private addresses nor the cluster's \
-         hosts: allow {name}@{ip}, or the address of a host"
+        "{name} resolves to {ip}, but name-based rules do not allow private addresses or the cluster's hosts: allow \
+         {name}@{ip}, or allow the host's address"
     ))
 }
 
@@ -548,7 +556,7 @@ fn egress_obstacle(state: &DaemonState, interface: &EndpointRecord, attempt: &At
         return None;
     }
     if network.internal {
-        return Some(format!("network {} is internal, and has no egress", network.name));
+        return Some(format!("network {} is internal and has no egress", network.name));
     }
     // Neither leaves by egress: a published port leads back into the overlay, and multicast stays on the network.
     if tables.behind_published(attempt).is_some() || ip.is_multicast() {
@@ -569,7 +577,7 @@ fn egress_obstacle(state: &DaemonState, interface: &EndpointRecord, attempt: &At
 
     // No option opens an address on another overlay network.
     if deny_list.is_inside(ip) {
-        return Some(format!("{ip} is on another network than {}", network.name));
+        return Some(format!("{ip} is on a different network from {}", network.name));
     }
     Some(denial_with_remedy(state, interface, deny_list, to, is_host_port))
 }
@@ -607,18 +615,19 @@ fn denial_with_remedy(
     // Suggest `--allow-egress` only if it would help.
     let with_allow_egress = EgressDenyList { allowed: vec![ip.into()], ..deny_list };
     if !with_allow_egress.allow(to) {
-        return format!("{to} is a port of vxmesh, or no single machine has the address");
+        return format!("{to} is one of vxmesh's own ports, or is not a unicast address");
     }
 
     let rule_hint = if is_host_port && port != NO_PORT { format!(", or allow host:{port}") } else { String::new() };
     match interface.holder {
         EndpointLocation::Here => {
             format!(
-                "this host keeps {ip} closed to containers: add it to `allow-egress` and reload the daemon{rule_hint}"
+                "this host blocks containers from reaching {ip}: add it to `allow-egress` and reload the \
+                 daemon{rule_hint}"
             )
         }
         _ => format!(
-            "host {} keeps {ip} closed to containers, unless its daemon has --allow-egress {ip}{rule_hint}",
+            "host {} blocks containers from reaching {ip} unless its daemon runs with --allow-egress {ip}{rule_hint}",
             state.node.node_of(interface)
         ),
     }
@@ -641,7 +650,7 @@ fn decision(tables: &Tables, check: &api::PolicyCheck, target: Target, ruling: &
     let dry_run = allowed && matches!(verdict, PolicyVerdict::WouldRefuse(_));
     let outcome = match (allowed, dry_run) {
         (false, _) => "is refused",
-        (true, true) => "passes in the dry run, but would be refused",
+        (true, true) => "is allowed in dry-run mode, but would otherwise be refused",
         (true, false) => "is allowed",
     };
 
@@ -664,7 +673,7 @@ fn cause_clause(tables: &Tables, ruling: &Ruling<'_>) -> String {
     }
 
     match ruling.verdict.refusal() {
-        None => ": no rule closes it".to_owned(),
+        None => ": no rule blocks it".to_owned(),
         Some(RefusalCause::NotAllowed) => format!(": no {} rule of {} allows it", ruling.direction, ruling.by.name),
         Some(cause) => format!(": {cause}"),
     }

@@ -17,12 +17,15 @@ impl Control {
         let tables = &state.node.tables;
         let endpoint = state.node.endpoint(self.now(), reference)?;
         let Some(port) = tables.port(&endpoint.id) else {
-            return Err(Error::conflict(format!("endpoint {reference} is not on this host: ask its own daemon")));
+            return Err(Error::conflict(format!(
+                "endpoint {reference} is not on this host: send the request to the daemon on its host"
+            )));
         };
         let Some(policy) = tables.endpoint_policy(&endpoint.id) else { return Ok(()) };
         drop(state);
 
-        let too_many = || Error::conflict(format!("the worker of {reference} takes no more names: send fewer"));
+        let too_many =
+            || Error::conflict(format!("the worker for {reference} cannot accept any more names: send fewer names"));
         for (name, addresses) in hosts.names {
             let name = name.to_ascii_lowercase();
             // The resolver would refuse a denied name. Here, only its addresses can be closed.

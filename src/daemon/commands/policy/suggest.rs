@@ -56,15 +56,17 @@ impl Control {
                     if is_short_name(&target) {
                         short_names.insert(target.to_string());
                     } else {
-                        warnings.insert(format!("{name:?} is left out: no rule can have this name"));
+                        warnings.insert(format!("{name:?} was skipped: it is not a valid name for a rule"));
                     }
                 }
             }
             for node in &missing {
-                warnings.insert(format!("host {} is left out: {}", node.node_name, node.reason));
+                warnings.insert(format!("host {} was skipped: {}", node.node_name, node.reason));
             }
             if !is_complete {
-                warnings.insert(format!("{subject} has called more than is kept: try the rules with --dry-run"));
+                warnings.insert(format!(
+                    "{subject} connected to more destinations than could be recorded: test the rules with --dry-run"
+                ));
             }
         }
 

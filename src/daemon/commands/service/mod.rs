@@ -59,7 +59,7 @@ impl Control {
         for request in requests {
             let networks = self.network_ids(&request.service.networks)?;
             if networks.is_empty() {
-                return Err(Error::invalid("a service is on at least one network: name one with --network"));
+                return Err(Error::invalid("a service needs at least one network: specify one with --network"));
             }
             wanted.push((*request).clone().record(new_id()?, time.clone(), networks));
         }

@@ -168,12 +168,11 @@ impl<'a> ServiceIndex<'a> {
         let node = &self.state.node;
         if !service.is_on(&endpoint.network) {
             let command = service.command_to_join(network);
-            let reason =
-                format!("service {} is not on network {network}: {command} brings it back there", service.name);
+            let reason = format!("service {} is not on network {network}: add it back with {command}", service.name);
             return (api::BackendState::OffNetwork, Some(reason));
         }
         if !node.tables.is_made(endpoint) {
-            return (api::BackendState::Starting, Some("its interface is being made".to_owned()));
+            return (api::BackendState::Starting, Some("its interface is being created".to_owned()));
         }
         if let Some(why) = node.tables.host_state(endpoint).fault() {
             return (api::BackendState::Away, Some(why_unreachable(why, &node.node_of(endpoint))));
@@ -238,14 +237,14 @@ impl<'a> ServiceIndex<'a> {
     /// Says which endpoint or other service claims a service's virtual IP too, and who has it.
     fn vip_conflict(&self, service: &ServiceRecord, network: &Id, ip: IpAddr) -> Option<String> {
         if let Some(endpoint) = self.taken.get(&(network, ip)) {
-            return Some(format!("the address of endpoint {}, which has it", endpoint.name));
+            return Some(format!("already in use by endpoint {}", endpoint.name));
         }
 
         let rival = self.vips.get(&(network, ip))?.iter().find(|other| other.id != service.id)?;
         let is_ours =
             self.state.node.tables.vip_holders(network).get(&ip).is_some_and(|holder| holder.id == service.id);
         let verb = if is_ours { "does not have" } else { "has" };
-        Some(format!("named by service {} too, which {verb} it", rival.name))
+        Some(format!("also claimed by service {}, which {verb} it", rival.name))
     }
 }
 
@@ -253,15 +252,15 @@ impl<'a> ServiceIndex<'a> {
 fn why_unusable(state: &DaemonState, service: &ServiceRecord) -> String {
     let name = &service.name;
     if state.node.tables.backends_of(&service.id).next().is_some() {
-        return format!("no endpoint of service {name} takes traffic");
+        return format!("service {name} has no ready backend");
     }
 
     // Hosts of all versions show the same JSON for a service.
     let remedy = match service.is_of_swarm() {
         true => service.remedy_for_no_backend(),
-        false => format!("attach some with --service {name}"),
+        false => format!("attach one with --service {name}"),
     };
-    format!("service {name} has no endpoint within reach: {remedy}")
+    format!("service {name} has no reachable backend: {remedy}")
 }
 
 /// Why a backend takes no new flows, if it takes none.
@@ -275,8 +274,8 @@ fn why_unused(service: &ServiceRecord, standing: BackendHealth, weight: u16) -> 
         BackendHealth::Ready if weight == 0 && service.is_of_swarm() => Some("Swarm is about to stop it".to_owned()),
         BackendHealth::Ready if weight == 0 => Some("its weight is 0".to_owned()),
         BackendHealth::Ready => None,
-        BackendHealth::Starting => Some(format!("its first health check{check} has not ended")),
-        BackendHealth::Unhealthy => Some(format!("it fails its health check{check}")),
+        BackendHealth::Starting => Some(format!("its first health check{check} has not finished")),
+        BackendHealth::Unhealthy => Some(format!("it is failing its health check{check}")),
         BackendHealth::Draining => Some("it is about to be detached".to_owned()),
         BackendHealth::Silent => Some("its host does not answer".to_owned()),
     }
@@ -285,7 +284,7 @@ fn why_unused(service: &ServiceRecord, standing: BackendHealth, weight: u16) -> 
 fn why_unreachable(why: PeerFault, node: &str) -> String {
     match why {
         PeerFault::Silent => format!("host {node} does not answer"),
-        PeerFault::PathClosed => format!("frames to or from host {node} do not arrive"),
+        PeerFault::PathClosed => format!("traffic to or from host {node} is not getting through"),
         PeerFault::NoSession => format!("there is no encrypted session with host {node}"),
     }
 }

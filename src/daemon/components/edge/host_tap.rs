@@ -61,7 +61,7 @@ impl HostTap {
             if let Some(link) = netlink.link(IFNAME)? {
                 netlink.add_local_route(&link, HOST_V6);
             }
-            opened.tap.persist(true).map_err(failed(format!("cannot keep {IFNAME}")))?;
+            opened.tap.persist(true).map_err(failed(format!("cannot make {IFNAME} persistent")))?;
             Ok(opened)
         })?;
 
@@ -79,7 +79,7 @@ impl HostTap {
     /// Returns whether the interface can stay, and removes it unless it [`is_intact`].
     pub(super) fn keep(shared: &DaemonShared, is_intact: bool) -> bool {
         if !is_intact {
-            tracing::warn!("another program has deleted or changed interface {IFNAME}: it is made anew");
+            tracing::warn!("another program deleted or changed interface {IFNAME}: recreating it");
             HostTap::close(shared);
         }
         is_intact
@@ -94,7 +94,7 @@ impl HostTap {
             netlink.link(IFNAME)?.map_or(Ok(()), |link| netlink.delete(&link))
         });
         if let Err(e) = deleted {
-            tracing::warn!("interface {IFNAME} stays: {e}");
+            tracing::warn!("cannot delete interface {IFNAME}: {e}");
         }
     }
 
@@ -139,7 +139,7 @@ fn route_harmless_subnets(
 
 /// Those `subnets` that are public, or that overlap a route by another interface than `tap`, each with the reason.
 fn public_or_already_routed(subnets: &[IpNet], tap: &KernelLink, routes: &[KernelRoute]) -> BTreeMap<IpNet, String> {
-    let why = "the host has a route of its own there, or the addresses are public";
+    let why = "the host already has a route to that subnet, or the subnet is public";
     let taken = subnets.iter().filter(|net| !is_free(**net, tap, routes));
     taken.map(|net| (*net, why.to_owned())).into_map()
 }

@@ -227,7 +227,7 @@ impl EdgeSupervisor {
         let control = locked(&self.state).running.as_ref().map(|running| running.socket.try_clone());
         let Some(control) = control else { return Ok(Vec::new()) };
         let backlogs = control.and_then(|control| orders::flush(&control, vni, addresses));
-        backlogs.map_err(failed("cannot ask the edge process for undelivered data"))
+        backlogs.map_err(failed("cannot query the edge process about undelivered data"))
     }
 
     /// The counters of the edge process's TAP. `None` if there is none. Blocks.
@@ -268,7 +268,7 @@ impl EdgeSupervisor {
         if let Some(ports) = program.unread_ports()
             && self.shared.plan.load().has_policy()
         {
-            harm += &format!(", so rules by name open no connection to {ports}");
+            harm += &format!(", so name-based rules do not allow any connection to {ports}");
         }
         Some(codes::edge_outdated(&program, harm, self.open_connections(), program.pid.unwrap_or_default()))
     }
@@ -283,9 +283,7 @@ impl EdgeSupervisor {
         if let Some(running) = &edge.running {
             let has_ended = is_hung_up(&running.socket);
             if has_ended {
-                tracing::error!(
-                    "the edge process has ended, and with it all connections to the outside: it is started anew"
-                );
+                tracing::error!("the edge process exited, and all external connections were lost: restarting it");
             } else if running.program.is_own || self.open_connections() > 0 {
                 return;
             }
@@ -300,7 +298,7 @@ impl EdgeSupervisor {
             Ok(running) => {
                 edge.running = Some(running);
                 edge.problem = None;
-                tracing::info!("containers can reach the outside");
+                tracing::info!("containers can now reach external networks");
             }
             Err(e) => {
                 edge.problem = Some(codes::edge_missing(e));
@@ -337,13 +335,12 @@ impl EdgeSupervisor {
 
         match reason {
             DropReason::GuardIp | DropReason::GuardArp | DropReason::GuardNd => {
-                let why = "a container uses an address that is not its own, and its packets are dropped: see attach \
-                           --allow-address";
+                let why = "dropping a container's packets from an unassigned address: see attach --allow-address";
                 tracing::info!(endpoint = endpoint.name, %address, "{why}");
             }
             DropReason::EdgeFull => self.shared.record_incident(codes::egress_quota(&endpoint.name)),
             _ => {
-                let why = "a container was refused a destination outside: see daemon --allow-egress";
+                let why = "a container was blocked from reaching an external destination: see daemon --allow-egress";
                 tracing::info!(endpoint = endpoint.name, destination = %address, "{why}");
             }
         }
@@ -458,7 +455,7 @@ impl EdgeSupervisor {
             }
         }
 
-        opened.tap.persist(true).map_err(failed("cannot make the edge's TAP persistent"))?;
+        opened.tap.persist(true).map_err(failed("cannot make the edge process's TAP persistent"))?;
         Ok(opened)
     }
 }

@@ -34,8 +34,8 @@ pub(super) fn fit(
     left_out.extend(others.into_iter().skip(sockets as usize));
 
     let reason = format!(
-        "the edge process may have {files} files open, too few for all ports and connections; restart the daemon with \
-         a higher LimitNOFILE or `ulimit -n`"
+        "the edge process is limited to {files} open files, which is not enough for its ports and connections; restart \
+         the daemon with a higher LimitNOFILE or `ulimit -n`"
     );
     for binding in left_out {
         wanted.remove(&binding);
@@ -56,7 +56,7 @@ mod tests {
         let mut failed = BTreeMap::new();
         let room = EdgePortRoom { sockets, files: 1024, first_lost };
         fit(room, &[(at(3), 7), (at(4), 8)].into(), &mut wanted, &mut failed);
-        assert!(wanted.len() + failed.len() == 4 && failed.values().all(|reason| reason.contains("1024 files")));
+        assert!(wanted.len() + failed.len() == 4 && failed.values().all(|reason| reason.contains("1024 open files")));
         failed.keys().map(|binding| binding.at.port()).collect()
     }
 

@@ -80,7 +80,8 @@ impl EdgeSupervisor {
         if report.open.is_empty() {
             // A cause on this host sorts before "the port is served on another host", and is the one to report.
             let cause = causes.into_iter().min();
-            let cause = cause.unwrap_or_else(|| ClosedCause::here("the host has not heard of the port".to_owned()));
+            let cause =
+                cause.unwrap_or_else(|| ClosedCause::here("the host does not know about the port yet".to_owned()));
             report.is_elsewhere = cause.is_elsewhere;
             report.closed = Some(cause.reason);
         }

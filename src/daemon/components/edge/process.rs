@@ -117,7 +117,7 @@ impl EdgeProcess {
     /// Tells the process whether it may use UDP_SEGMENT. An earlier version is left as it is.
     pub(super) fn set_udp_gso(&self, enabled: bool) -> Result<(), Error> {
         if self.program.knows_udp_gso() && !order(&self.socket, &EdgeOrder::UdpGso { enabled }, None) {
-            return Err(Error::Failed("cannot send an order to the edge process".to_owned()));
+            return Err(Error::Failed("cannot send a command to the edge process".to_owned()));
         }
         Ok(())
     }
@@ -145,7 +145,7 @@ impl EdgeProcess {
     }
 
     fn stop(self) {
-        tracing::info!("the edge process of version {} ends, and a new one starts", self.program);
+        tracing::info!("replacing the edge process (version {}) with a new one", self.program);
         // Published ports must be free before the connection to the process closes.
         for report in &self.before {
             if let EdgeReport::Listening { listener, .. } = report {
@@ -174,7 +174,7 @@ impl EdgeProcess {
 
         let process = EdgeProcess::greet(connect_with_retry(path, pid)?)?;
         if process.program.pid != Some(pid.as_raw()) {
-            tracing::warn!("the edge process of version {} stays for now", process.program);
+            tracing::warn!("keeping the edge process (version {}) for now", process.program);
         }
         Ok(process)
     }
@@ -188,7 +188,7 @@ fn connect_with_retry(path: &Path, pid: Pid) -> Result<Socket, Error> {
         match connect(path) {
             Ok(socket) => return Ok(socket),
             Err(e) if is_over => {
-                return Err(failed("the edge process does not listen: see the log above")(e));
+                return Err(failed("the edge process is not listening: see the log above")(e));
             }
             Err(_) => thread::sleep(Duration::from_millis(5)),
         }
@@ -214,7 +214,7 @@ fn read_known(control: &Socket) -> Result<Vec<EdgeReport>, Error> {
         let len = io::Read::read(&mut &*control, &mut buffer)
             .map_err(failed("cannot read the edge process's listeners and flows"))?;
         if len == 0 {
-            return Err(Error::Failed("the edge process has ended".to_owned()));
+            return Err(Error::Failed("the edge process has exited".to_owned()));
         }
         reports.extend(message::decode(&buffer[..len]));
     }
@@ -234,7 +234,7 @@ fn read_hello(control: &Socket) -> Result<(Namespace, EdgeBinary), Error> {
 
     let mut reports = message::decode::<EdgeReport>(&buffer[..len]);
     let (Some(EdgeReport::Hello), Some(fd)) = (reports.next(), descriptors.pop()) else {
-        return Err(Error::Failed("the edge process's first message is not a greeting of vxmesh".to_owned()));
+        return Err(Error::Failed("the edge process's first message is not a vxmesh greeting".to_owned()));
     };
     // An edge of version 0.1 does not send its version.
     let version = reports.find_map(|report| match report {

@@ -40,7 +40,9 @@ pub(super) fn find(shared: &DaemonShared, subnets: &[IpNet], routes: &RouteExcer
     let mut reasons = BTreeMap::new();
     for subnet in subnets {
         if let Some((ip, what)) = machines.iter().find(|(ip, _)| subnet.contains(ip)) {
-            let why = format!("a route there would hide {what} {ip}; create the network again with another --subnet");
+            let why = format!(
+                "a route to that subnet would cut off {what} {ip}; recreate the network with a different --subnet"
+            );
             reasons.insert(*subnet, why);
         }
     }

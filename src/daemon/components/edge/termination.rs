@@ -48,7 +48,7 @@ pub(super) fn kill_all_but(kept: Option<i32>, path: &Path) -> Result<(), Error> 
                 thread::sleep(Duration::from_millis(5));
             }
             _ => {
-                let what = format!("an old edge process cannot be ended: run \"kill -9 {other}\" as root");
+                let what = format!("cannot stop an old edge process: run \"kill -9 {other}\" as root");
                 return Err(Error::Failed(what));
             }
         }
@@ -56,7 +56,7 @@ pub(super) fn kill_all_but(kept: Option<i32>, path: &Path) -> Result<(), Error> 
 }
 
 fn find(path: &Path) -> Result<Vec<i32>, Error> {
-    edge_process::find(path).map_err(failed("cannot look for edge processes"))
+    edge_process::find(path).map_err(failed("cannot scan for edge processes"))
 }
 
 /// Whether an edge process of this daemon exists, and is not stopped by a signal.

@@ -56,7 +56,9 @@ fn ephemeral_ports() -> Option<RangeInclusive<u16>> {
         Ok(text) => text,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return None,
         Err(e) => {
-            tracing::warn!("cannot read {EPHEMERAL_PORTS_SYSCTL}, so egress does not keep to that range: {e}");
+            tracing::warn!(
+                "cannot read {EPHEMERAL_PORTS_SYSCTL}, so egress may use source ports outside that range: {e}"
+            );
             return None;
         }
     };

@@ -60,7 +60,7 @@ impl CaptureRegistry {
         }
         if running.len() >= MAX_CAPTURES {
             return Err(Error::conflict(format!(
-                "{MAX_CAPTURES} captures run on host {} already: end one of them",
+                "{MAX_CAPTURES} captures are already running on host {}: stop one of them",
                 shared.options.name
             )));
         }
@@ -81,8 +81,7 @@ impl CaptureRegistry {
         });
         let capture = capture.ok_or_else(|| {
             Refusal::NotFound(format!(
-                "the capture has ended, because nobody has read it for {} s, or the daemon was restarted: \
-                 begin another",
+                "the capture ended because it was not read for {} s or the daemon restarted: start a new capture",
                 CAPTURE_IDLE_TIMEOUT.as_secs()
             ))
         })?;

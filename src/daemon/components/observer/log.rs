@@ -156,7 +156,7 @@ mod tests {
         for (other, log) in [("a", "a"), ("b.1", "b")] {
             fs::write(dir.path().join(other), "mine").unwrap();
             let error = append(&dir.path().join(log), 40, lines(0..8)).unwrap_err();
-            assert!(error.to_string().starts_with("vxmesh has not made "), "{error}");
+            assert!(error.to_string().ends_with(" was not created by vxmesh"), "{error}");
             assert_eq!(fs::read_to_string(dir.path().join(other)).unwrap(), "mine");
         }
         std::os::unix::fs::symlink(dir.path().join("new"), dir.path().join("link")).unwrap();

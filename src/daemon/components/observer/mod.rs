@@ -376,7 +376,10 @@ impl TrafficObserver {
         let epoch = self.epoch();
         drop(history);
 
-        let warning = format!("DNS queries of {} are missing, because there were too many at once", listed(&lacking));
+        let warning = format!(
+            "some DNS queries from {} are missing, because too many arrived at the same time",
+            listed(&lacking)
+        );
         let warnings = if lacking.is_empty() { Vec::new() } else { vec![warning] };
         Ok(HostList { warnings, ..search.finish(next, |query| query.show(epoch)) })
     }

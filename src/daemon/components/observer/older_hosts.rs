@@ -47,7 +47,7 @@ impl OlderHosts {
         let forwarded = traffic.links.iter().filter(|report| report.link.fate.verdict == Verdict::Forwarded).count();
         if forwarded.max(traffic.links.len() - forwarded) >= MAX_LINKS_OF_0_2 {
             traffic.warnings.push(format!(
-                "host {host} runs vxmesh 0.2, which reports its {MAX_LINKS_OF_0_2} largest links only: upgrade it"
+                "host {host} runs vxmesh 0.2, which only reports its {MAX_LINKS_OF_0_2} busiest links: upgrade it"
             ));
         }
     }

@@ -378,8 +378,8 @@ pub(super) fn fate(outcome: ConnectionOutcome) -> Fate {
     let (verdict, reason) = match outcome {
         ConnectionOutcome::Forwarded => (Verdict::Forwarded, None),
         ConnectionOutcome::Refused => (Verdict::Refused, Some("the port is closed")),
-        ConnectionOutcome::Unreachable => (Verdict::Refused, Some("a router or a firewall has sent the packet back")),
-        ConnectionOutcome::Unanswered => (Verdict::Unanswered, Some("nobody answers")),
+        ConnectionOutcome::Unreachable => (Verdict::Refused, Some("a router or firewall rejected the packet")),
+        ConnectionOutcome::Unanswered => (Verdict::Unanswered, Some("no response")),
         ConnectionOutcome::Dropped(reason) => (Verdict::Dropped, Some(cause(reason))),
     };
     let drop_reason_desc = match outcome {
@@ -392,12 +392,12 @@ pub(super) fn fate(outcome: ConnectionOutcome) -> Fate {
 /// Words the common drop reasons in terms of a connection. The others keep their per-frame explanation.
 fn cause(reason: DropReason) -> &'static str {
     match reason {
-        DropReason::Egress => "the host keeps this destination closed (daemon --allow-egress)",
+        DropReason::Egress => "the host blocks this destination (see daemon --allow-egress)",
         DropReason::NoRoute => "the destination is on another network, or the network is internal",
         DropReason::HostUnreachable | DropReason::UnknownUnicast | DropReason::UnknownNeighbour => {
             "no container has this address"
         }
-        DropReason::NoBackend => "the service has no backend that takes connections",
+        DropReason::NoBackend => "the service has no ready backend",
         DropReason::Policy => "the rules do not allow it",
         DropReason::BackendGone => "the backend is gone",
         _ => reason.explain().trim(),

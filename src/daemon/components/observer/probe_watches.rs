@@ -33,7 +33,9 @@ impl ProbeWatches {
         let id = new_id()?.to_string();
         let mut all = locked(&self.0);
         if all.values().map(|watch| watch.taps.len().max(1)).sum::<usize>() + taps.len().max(1) > MAX_WATCHED_TAPS {
-            return Err(Error::conflict(format!("host {host} watches too many probes: try again")));
+            return Err(Error::conflict(format!(
+                "host {host} is already tracing too many test connections: try again"
+            )));
         }
         all.insert(id.clone(), ProbeWatch { taps, begun: Instant::now() });
         Ok(id)
@@ -42,7 +44,8 @@ impl ProbeWatches {
     /// What each TAP of a watch has seen so far.
     pub(in crate::daemon) fn read(&self, id: &str, end: bool) -> Result<Vec<Option<TapSightings>>, Error> {
         let mut all = locked(&self.0);
-        let watch = all.get(id).ok_or_else(|| Refusal::NotFound("the watch for probes has ended".to_owned()))?;
+        let watch =
+            all.get(id).ok_or_else(|| Refusal::NotFound("the trace of the test connection has expired".to_owned()))?;
         let seen = watch.taps.iter().map(|tap| tap.as_ref().map(|tap| tap.probe_sightings())).collect();
         if end {
             all.remove(id);

@@ -165,21 +165,21 @@ impl SelectorLookup {
     /// Says that nothing has the selector, and what to try.
     fn sentence(&self, selector: &Selector, word: &str) -> String {
         match selector {
-            Selector::Name(_) if self.is_network => format!("{word} is a network: give it with --network"),
+            Selector::Name(_) if self.is_network => format!("{word} is a network: specify it with --network"),
             Selector::Name(_) if word.contains('.') => {
-                let advice = self.suggestion_or("`vxmesh flows --dns` shows the names that were asked for");
-                format!("no container has the name {word}, or has lately called it: {advice}")
+                let advice = self.suggestion_or("`vxmesh flows --dns` shows the names that were looked up");
+                format!("no container is named {word}, and none has recently connected to that name: {advice}")
             }
             Selector::Name(_) => {
                 let advice = self.suggestion_or("`vxmesh endpoint ls` shows the containers");
                 format!("there is no container, service or host {word:?}: {advice}")
             }
             Selector::Network(_) => {
-                let advice = self.suggestion_or("`vxmesh network ls` shows those there are");
+                let advice = self.suggestion_or("`vxmesh network ls` lists the networks");
                 format!("there is no network {word:?}: {advice}")
             }
-            Selector::Subdomains(suffix) => format!("no container has lately called a name in *{suffix}"),
-            _ => "no container has all these labels: write KEY or KEY=VALUE, as `attach --label` has it".into(),
+            Selector::Subdomains(suffix) => format!("no container has recently connected to a name matching *{suffix}"),
+            _ => "no container has all of these labels: use KEY or KEY=VALUE, as with `attach --label`".into(),
         }
     }
 

@@ -94,7 +94,7 @@ impl Reattacher {
         let _turn = locked(&self.writing);
         let replaced = predecessor.and_then(|id| Some((id, locked(&self.all).get(&id)?.copied_from)));
         if predecessor.is_some() && replaced.is_none() {
-            return Err(Error::conflict(format!("{} was detached while it restarted", endpoint.name)));
+            return Err(Error::conflict(format!("{} was detached while it was restarting", endpoint.name)));
         }
 
         self.shared.store.commit(|changes| {

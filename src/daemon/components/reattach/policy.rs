@@ -29,7 +29,7 @@ impl Reattacher {
             let stored = given.and_then(|()| self.update(&id, |known| known.copied_from = None));
             self.set_refused(&id, stored.err());
         }
-        kept.map_err(failed("cannot store the rules for a container's return"))
+        kept.map_err(failed("cannot save the rules for the container's next start"))
     }
 
     /// Gives stopped containers the rules that have arrived for their former endpoints.
@@ -41,10 +41,10 @@ impl Reattacher {
         for (departed, change) in late {
             let kept = self.change_rules(&departed, &change);
             match kept.and_then(|()| shared.change(|state| Ok(state.node.pass_on_rules(shared.now(), &change)?))) {
-                Ok(()) => tracing::info!(endpoint = departed.name, "rules passed on from a former endpoint"),
+                Ok(()) => tracing::info!(endpoint = departed.name, "rules carried over from a previous endpoint"),
                 // A member that is too old for rules is a problem of its own.
                 Err(Error::Refused(_)) => {}
-                Err(e) => result = Err(failed(format!("cannot pass on the rules of {}", departed.name))(e)),
+                Err(e) => result = Err(failed(format!("cannot carry over the rules of {}", departed.name))(e)),
             }
         }
         result

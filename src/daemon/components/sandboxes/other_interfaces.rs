@@ -43,8 +43,8 @@ impl SandboxLimits {
         };
         let limit = if self.has_rules { "rules" } else { "rate" };
         let remedy = match self.has_engine_bridge {
-            true => "restart the container, which then gets no interface on Docker's bridge",
-            false => "take the container off that network, or remove the interface",
+            true => "restart the container, so that it no longer has an interface on Docker's bridge",
+            false => "disconnect the container from that network, or remove the interface",
         };
         Some(codes::bypass_by_interface(&self.name, format!("{ifname:?}"), limit, remedy))
     }

@@ -263,7 +263,7 @@ fn an_encrypted_network_names_whom_it_does_not_reach() {
     [2, 3].into_iter().for_each(|at| lab.attach(&red, at));
     assert_eq!(lab.unreachable(&red, &[]), [], "nothing of it is here");
     lab.attach(&red, 1);
-    let wait = "its key is not known yet: wait a second";
+    let wait = "its key is not known yet: try again in a moment";
     let says = |node: &str, why: &str| (node.to_owned(), why.to_owned());
     assert_eq!(lab.unreachable(&red, &[]), [says("n2", wait), says("n3", wait)]);
     let reports = [

@@ -59,7 +59,7 @@ impl SessionViews {
         match self.sessions.get(node) {
             Some(session) if session.cipher.is_some() => None,
             Some(api::Session { trouble: Some(trouble), .. }) => Some(trouble.clone()),
-            _ => Some("its key is not known yet: wait a second".to_owned()),
+            _ => Some("its key is not known yet: try again in a moment".to_owned()),
         }
     }
 }

@@ -143,7 +143,7 @@ impl AttemptPlanner<'_> {
         let name = &self.source.name;
 
         if *path == CallPath::Loopback {
-            steps.ok(StepKind::Route, format!("{ip} is {name} itself: these packets never leave it"));
+            steps.ok(StepKind::Route, format!("{ip} is {name} itself, so these packets never leave the container"));
             // The container is its own target. For 127.0.0.1, which is in no subnet, any interface stands for it.
             let (endpoint, _) = self.source.interface_in_subnet_of(ip).unwrap_or(&self.source.interfaces[0]);
             return Ok(NextHop::Container(TraceTarget::new(node, endpoint, to)));
@@ -154,7 +154,10 @@ impl AttemptPlanner<'_> {
             self.check_own_network_is_not_bypassed(steps, ip, interface)?;
             let is_overlay_address = node.tables.networks().any(|network| network.pool_of(ip).is_some());
             if !is_overlay_address {
-                steps.ok(StepKind::Route, format!("{name} reaches {ip} by {interface}, which is not vxmesh's"));
+                steps.ok(
+                    StepKind::Route,
+                    format!("{name} reaches {ip} through {interface}, which vxmesh does not manage"),
+                );
                 return Ok(NextHop::Elsewhere);
             }
             // The address is on an overlay network to which the container is not attached. The lookup says so.
@@ -178,8 +181,8 @@ impl AttemptPlanner<'_> {
     ) -> Result<(), StepFailed> {
         let Some((_, network)) = self.source.interface_in_subnet_of(ip) else { return Ok(()) };
         let name = &self.source.name;
-        let found = format!("{name} sends packets to {ip} by {interface}, not to network {}", network.name);
-        Err(steps.fail_with_remedy(StepKind::Route, found, "look at `ip route` there"))
+        let found = format!("{name} sends packets for {ip} through {interface} instead of network {}", network.name);
+        Err(steps.fail_with_remedy(StepKind::Route, found, "check `ip route` in the container"))
     }
 
     /// Fails the `route` step of a container whose kernel has no route to `to`. That may be by design, as on an
@@ -207,7 +210,7 @@ impl AttemptPlanner<'_> {
         };
 
         let found = format!("{} has no route to {ip}", self.source.name);
-        let remedy = format!("add one{via} there, or restart the container or attach it again");
+        let remedy = format!("add a route{via} in the container, or restart or reattach the container");
         steps.fail_with_remedy(StepKind::Route, found, &remedy)
     }
 

@@ -34,8 +34,8 @@ pub(super) fn report(
     let service = &record.name;
     let problem = match backends.iter().find_map(|backend| Some((&backend.name, backend.reason.as_ref()?))) {
         Some((name, reason)) => format!(
-            "no backend of service {service} takes connections ({name}: {reason}): \
-             `vxmesh service ps {service}` shows all"
+            "service {service} has no ready backend ({name}: {reason}): `vxmesh service ps {service}` lists all \
+             backends"
         ),
         None => format!("service {service} has no backend on network {network}: {}", record.remedy_for_no_backend()),
     };
@@ -53,7 +53,7 @@ pub(super) fn targets(
         let left_out = backends.len() - room;
         steps.untried(
             StepKind::Backend,
-            format!("{left_out} of {} backends are not checked: there are too many", backends.len()),
+            format!("{left_out} of {} backends were not checked: there are too many", backends.len()),
         );
     }
 

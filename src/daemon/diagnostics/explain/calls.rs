@@ -40,8 +40,8 @@ struct Unwatched<'a> {
 /// The remedy for packets that get lost between two hosts, or within one.
 fn drop_counters(one: &str, other: &str) -> String {
     match one == other {
-        true => format!("`vxmesh status --all` on {one} counts what it drops"),
-        false => format!("`vxmesh status --all` on {one} and {other} counts what they drop"),
+        true => format!("check the drop counters in `vxmesh status --all` on {one}"),
+        false => format!("check the drop counters in `vxmesh status --all` on {one} and {other}"),
     }
 }
 
@@ -68,7 +68,7 @@ impl CallJudge<'_> {
         // call from outside gets a row, to show which hosts' ports lead to that container.
         if let Some(server) = self.known_faulty_server(call) {
             if let Some(entry_host) = entry_host {
-                let found = format!("{} leads to {}, which fails", call.plan.to, server.target.name);
+                let found = format!("{} forwards to {}, which is failing", call.plan.to, server.target.name);
                 steps.add(StepKind::Connect, entry_host, StepResult::Failed, found, None);
             }
             return;
@@ -121,7 +121,7 @@ impl CallJudge<'_> {
         match call.outcome {
             ProbeOutcome::Refused if self.survey.protocol == Protocol::Tcp => format!("{to} refuses the connection"),
             ProbeOutcome::Refused => format!("{to} refuses the datagram"),
-            ProbeOutcome::Reset => format!("{to} accepts the connection, and resets it at once"),
+            ProbeOutcome::Reset => format!("{to} accepts the connection, but resets it immediately"),
             ProbeOutcome::Unreachable => format!("{to} is unreachable"),
             ProbeOutcome::Answered(_) => format!("{to} accepts the connection"),
             _ if self.survey.protocol == Protocol::Udp => format!("{to} does not answer the datagram"),
@@ -146,7 +146,7 @@ impl CallJudge<'_> {
         let to = call.plan.to;
 
         if let ProbeOutcome::Untried(why) = &call.outcome {
-            return Some(CallFinding::inconclusive(format!("cannot call {to} from {client}: {why}")));
+            return Some(CallFinding::inconclusive(format!("cannot connect to {to} from {client}: {why}")));
         }
 
         // `call.client` is the socket's local address. It is missing if connect(2) has failed at once.
@@ -158,13 +158,13 @@ impl CallJudge<'_> {
             }
             _ if !has_socket => {
                 let found = format!("{client} has no route to {}", to.ip());
-                return Some(CallFinding::failed(found, "look at `ip route` there".to_owned()));
+                return Some(CallFinding::failed(found, "check `ip route` in the container".to_owned()));
             }
             // `call.at_client` has what was seen at the client's TAP, if that was watched.
             CallPath::Tap | CallPath::Ingress(_) => return self.at_client_tap(call, call.at_client.as_ref()?),
-            CallPath::Loopback => format!("see whether lo is up in {client}, and look at its firewall"),
+            CallPath::Loopback => format!("check that lo is up in {client}, and check its firewall"),
             CallPath::Foreign(interface) => {
-                format!("{client} sends this by {interface}, not by vxmesh; look at that network")
+                format!("{client} sends this traffic through {interface}, not through vxmesh; check that network")
             }
         };
         Some(self.failed_unless_silent_udp(call, self.symptom(call), remedy))
@@ -179,9 +179,9 @@ impl CallJudge<'_> {
 
         if !seen.request {
             let remedy = if call.outcome == ProbeOutcome::Unreachable {
-                format!("a firewall in {client} stops it, or nobody answers ARP or ND for the next hop")
+                format!("a firewall in {client} is blocking it, or the next hop does not answer ARP or ND")
             } else {
-                format!("a firewall in {client} stops it; look at its rules for output")
+                format!("a firewall in {client} is blocking it; check its output rules")
             };
             return Some(CallFinding::failed(format!("{packet} to {to} does not leave {client}"), remedy));
         }
@@ -195,8 +195,8 @@ impl CallJudge<'_> {
 
         if call.outcome == ProbeOutcome::Silent && seen.answer == Some(ProbeAnswer::Accept) {
             return Some(CallFinding::failed(
-                format!("the answer of {to} arrives at {client}, but not at its socket"),
-                format!("a firewall in {client} drops it; look at its rules for input, and at rp_filter"),
+                format!("the reply from {to} arrives at {client}, but does not reach its socket"),
+                format!("a firewall in {client} is dropping it; check its input rules and rp_filter"),
             ));
         }
         None
@@ -208,20 +208,20 @@ impl CallJudge<'_> {
         let name = &server.target.name;
         let host = &server.target.host;
         if let Some(reason) = &seen.dropped {
-            return CallFinding::failed(format!("host {host} drops the answer of {name}"), drop_reason(reason));
+            return CallFinding::failed(format!("host {host} drops the reply from {name}"), drop_reason(reason));
         }
 
         let arrives = format!("{} arrives at {name} ({})", self.packet(), server.target.at);
         match seen.answer {
             Some(ProbeAnswer::Accept) => {
-                let found = format!("{name} answers, but the answer does not reach {}", self.client);
+                let found = format!("{name} replies, but the reply does not reach {}", self.client);
                 let first_host = call.plan.path.entry_host().unwrap_or(self.here);
                 CallFinding::failed(found, drop_counters(host, first_host))
             }
             Some(_) => {
                 let mut remedy = self.blame_firewall(server, "rejects");
                 if may_listen_for_ipv6_only(server) {
-                    remedy += ", or its server listens for IPv6 only";
+                    remedy += ", or its server only listens on IPv6";
                 }
                 CallFinding::failed(format!("{arrives}, which refuses it"), remedy)
             }
@@ -241,11 +241,11 @@ impl CallJudge<'_> {
         match wrong_route_back {
             Some((client, None)) => CallFinding::failed(
                 format!("{arrives}, which has no route back to {client}"),
-                "add one there".to_owned(),
+                "add a route in that container".to_owned(),
             ),
             Some((client, Some(interface))) => CallFinding::failed(
-                format!("{arrives}, and no answer comes back"),
-                format!("{} has its route to {client} by {interface}, or {firewall}", server.target.name),
+                format!("{arrives}, but no reply comes back"),
+                format!("{} routes traffic for {client} through {interface}, or {firewall}", server.target.name),
             ),
             None => CallFinding::failed(format!("{arrives}, which does not answer"), firewall),
         }
@@ -254,14 +254,15 @@ impl CallJudge<'_> {
     /// The cause for a datagram that a container has got and not answered. `arrives` begins the sentence.
     fn unanswered_datagram(&self, server: &ObservedTarget, arrives: &str) -> CallFinding {
         match udp_delivery(server) {
-            Some(UdpDelivery::Lost) => {
-                CallFinding::failed(format!("{arrives}, but not at its socket"), self.blame_firewall(server, "drops"))
-            }
+            Some(UdpDelivery::Lost) => CallFinding::failed(
+                format!("{arrives}, but does not reach its socket"),
+                self.blame_firewall(server, "drops"),
+            ),
             Some(UdpDelivery::Overflow) => CallFinding::failed(
                 format!("{arrives}, whose receive buffer is full"),
-                "its server hangs, or reads too slowly".to_owned(),
+                "its server is hung or is reading too slowly".to_owned(),
             ),
-            None => CallFinding::inconclusive(format!("{arrives}, which need not answer it")),
+            None => CallFinding::inconclusive(format!("{arrives}, but UDP does not require a reply")),
         }
     }
 
@@ -271,7 +272,7 @@ impl CallJudge<'_> {
         let name = &server.target.name;
         match &server.state {
             Ok(_) => format!("a firewall in {name} {verb} port {}/{}", server.target.at.port(), self.survey.protocol),
-            Err(_) => format!("look at the server and the firewall in {name}"),
+            Err(_) => format!("check the server and the firewall in {name}"),
         }
     }
 
@@ -285,8 +286,8 @@ impl CallJudge<'_> {
         }
 
         if let Some(Unwatched { name, why }) = unwatched {
-            let found = format!("{}, and {name} cannot be watched: {why}", self.symptom(call));
-            let remedy = format!("look at the firewall and the routes in {name}");
+            let found = format!("{}, and {name} cannot be observed: {why}", self.symptom(call));
+            let remedy = format!("check the firewall and the routes in {name}");
             return self.failed_unless_silent_udp(call, found, remedy);
         }
 
@@ -303,7 +304,7 @@ impl CallJudge<'_> {
             }
         }
         if call.plan.has_more_targets {
-            return Some(Unwatched { name: "some backends", why: "they are too many, or their hosts do not answer" });
+            return Some(Unwatched { name: "some backends", why: "there are too many, or their hosts do not answer" });
         }
         None
     }
@@ -319,22 +320,23 @@ impl CallJudge<'_> {
         let symptom = self.symptom(call);
         match (&call.outcome, unwatched) {
             (ProbeOutcome::Answered(_), Some(Unwatched { name, why })) => {
-                Some(CallFinding::inconclusive(format!("{symptom}, but {name} cannot be watched: {why}")))
+                Some(CallFinding::inconclusive(format!("{symptom}, but {name} cannot be observed: {why}")))
             }
             (ProbeOutcome::Reset, Some(_)) => None,
             (ProbeOutcome::Answered(_) | ProbeOutcome::Reset, None) => Some(CallFinding::failed(
-                format!("{symptom}, but no container gets it"),
-                format!("see `vxmesh status` on {entry_host}, and whether a DNAT rule there leads the port elsewhere"),
+                format!("{symptom}, but no container receives it"),
+                format!("run `vxmesh status` on {entry_host}, and check whether a DNAT rule there redirects the port"),
             )),
 
             // The host has not accepted the call.
             _ => {
-                let found = format!("{symptom}, called from {}", self.client);
-                let mut remedy =
-                    format!("open the port in the firewall of {entry_host}, and in security groups before it");
+                let found = format!("{symptom}, tested from {}", self.client);
+                let mut remedy = format!(
+                    "open the port in the firewall on {entry_host}, and in any security groups in front of that host"
+                );
                 if self.survey.protocol == Protocol::Udp {
                     // No handshake says whether the datagram has got into the host.
-                    remedy += "; if it is open, see `vxmesh status` there";
+                    remedy += "; if it is already open, check `vxmesh status` on that host";
                 }
                 match unwatched {
                     Some(_) => Some(self.failed_unless_silent_udp(call, found, remedy)),
@@ -349,13 +351,19 @@ impl CallJudge<'_> {
         let here = self.here;
         if let (Some(lack), ProbeOutcome::Silent) = (self.survey.shortage, &call.outcome) {
             let found = format!("host {here} has no {lack} for a connection to {}", call.plan.to);
-            return self.failed_unless_silent_udp(call, found, "`vxmesh status` there says what to do".to_owned());
+            return self.failed_unless_silent_udp(
+                call,
+                found,
+                "run `vxmesh status` on that host for details".to_owned(),
+            );
         }
 
         let remedy = match call.outcome {
-            ProbeOutcome::Refused => "start the server there, or call another port".to_owned(),
-            ProbeOutcome::Reset => "look at the server, or behind the proxy there".to_owned(),
-            _ => format!("see whether host {here} itself reaches it, and look at the firewalls on the way"),
+            ProbeOutcome::Refused => "start the server at that address, or use another port".to_owned(),
+            ProbeOutcome::Reset => "check the server and, if it is a proxy, its backend".to_owned(),
+            _ => format!(
+                "check whether host {here} itself can reach the address, and check any firewalls along the path"
+            ),
         };
         self.failed_unless_silent_udp(call, self.symptom(call), remedy)
     }

@@ -71,14 +71,14 @@ impl Control {
                 json(states)
             }
             ProbeQuery::Port { port, protocol } => json(self.edge.port_state(port, protocol)?),
-            ProbeQuery::CallBack { .. } => Err(Error::invalid("a host does not call itself back")),
+            ProbeQuery::CallBack { .. } => Err(Error::invalid("a host cannot send a test connection to itself")),
         }
     }
 
     /// Begins to watch the TAPs of the request's endpoints for its calls. Returns the watch's id.
     fn watch_probes(&self, request: &ProbeWatchRequest) -> Result<String, Error> {
         if request.endpoints.len() > MAX_PROBE_TARGETS || request.clients.len() > MAX_PROBES {
-            return Err(Error::invalid(format!("a host watches {MAX_PROBES} probes at most")));
+            return Err(Error::invalid(format!("a host can trace at most {MAX_PROBES} test connections")));
         }
 
         let queues = {
@@ -110,11 +110,11 @@ impl Control {
             return Err(Error::conflict("it is a virtual machine"));
         }
         if self.lock().has_userspace_stack(place) {
-            return Err(Error::conflict("it has a network stack of its own, such as gVisor's"));
+            return Err(Error::conflict("it has its own network stack, such as gVisor's"));
         }
         // Until an engine has made the sandbox, the interface is in the host's namespace.
         let found = netns::of(place)?.filter(|namespace| !place.engine || namespace.id() != self.own.id());
-        found.ok_or_else(|| Error::conflict("its network namespace is not there"))
+        found.ok_or_else(|| Error::conflict("its network namespace does not exist"))
     }
 }
 
@@ -134,5 +134,5 @@ fn capture_queue(tables: &Tables, id: &Id, request: &ProbeWatchRequest) -> Optio
 }
 
 pub(super) fn json(answer: impl Serialize) -> Result<String, Error> {
-    serde_json::to_string(&answer).map_err(failed("the answer cannot be written as JSON"))
+    serde_json::to_string(&answer).map_err(failed("cannot encode the response as JSON"))
 }

@@ -100,7 +100,7 @@ impl Control {
         // Each host has its own view of the backends. If a test connection has succeeded, a failure that this host's
         // tables predict is only a warning.
         if steps.has_passed(StepKind::Connect) {
-            table_steps.overrule(StepResult::Impaired, ", as this host sees it");
+            table_steps.overrule(StepResult::Impaired, ", as seen from this host");
         }
         steps.append(table_steps);
         Ok(steps.into_explanation_of_hosts())
@@ -147,7 +147,9 @@ impl IngressTrace<'_> {
         let mut hosts = self.members();
         hosts.retain(|host| host.name.eq_ignore_ascii_case(name));
         if hosts.is_empty() {
-            return Err(Refusal::NotFound(format!("there is no host {name:?}: `vxmesh node ls` shows them")).into());
+            return Err(
+                Refusal::NotFound(format!("there is no host {name:?}: `vxmesh node ls` lists the hosts")).into()
+            );
         }
         Ok(hosts)
     }
@@ -169,7 +171,8 @@ impl IngressTrace<'_> {
                 reports.retain(|report| report.has_address(ip));
             } else {
                 let found = format!(
-                    "{ip} is no outer address of a host that answers, so NAT or a load balancer there is not checked"
+                    "{ip} is not an external address of any reachable host: if it is a NAT or load balancer, that hop \
+                     was not checked"
                 );
                 steps.untried(StepKind::Port, found);
                 address = None;
@@ -185,7 +188,7 @@ impl IngressTrace<'_> {
 
             // Do not call a host behind NAT: from here, its private address may lead to another machine.
             if self.is_behind_nat(&host) {
-                let found = "the host is behind NAT, so only clients in its own network reach it".to_owned();
+                let found = "the host is behind NAT, so only clients in its own network can reach it".to_owned();
                 steps.add(StepKind::Connect, &host.name, StepResult::Untried, found, None);
                 continue;
             }
@@ -231,7 +234,7 @@ impl IngressTrace<'_> {
             Ok(state) => state,
             // The host could not be asked, but a test connection may still tell whether the port works.
             Err(why) => {
-                let found = format!("cannot ask about port {port}: {why}");
+                let found = format!("cannot query port {port}: {why}");
                 steps.add(StepKind::Port, name, StepResult::Untried, found, None);
                 let addresses = wanted.map_or(host.addresses, |ip| vec![ip]);
                 return Some(EntryHost { addresses, ..host });
@@ -247,7 +250,7 @@ impl IngressTrace<'_> {
 
         // The container engine forwards the port, so its clients pass no TAP at which vxmesh could watch them.
         if state.is_engines {
-            let found = format!("Podman without root forwards {port} itself");
+            let found = format!("rootless Podman forwards {port} itself");
             steps.add(StepKind::Port, name, StepResult::Untried, found, None);
             return None;
         }
@@ -272,7 +275,7 @@ impl IngressTrace<'_> {
             Some(Ok(explanation)) => absorb(steps, explanation, others.is_empty()),
             Some(Err(why)) => {
                 steps.append(self.call(backends, &this_host).await);
-                let found = format!("the firewall of {} is not checked: {why}", self.control.options.name);
+                let found = format!("the firewall on {} was not checked: {why}", self.control.options.name);
                 steps.untried(StepKind::Connect, found);
             }
             None => {}
@@ -294,7 +297,7 @@ impl IngressTrace<'_> {
 
         Some(match caller {
             Some((peer, _)) => control.ask_about_probes(Some(peer), query).await,
-            None => Err("no other host is there to call it".to_owned()),
+            None => Err("there is no other host to test from".to_owned()),
         })
     }
 
@@ -313,7 +316,7 @@ impl IngressTrace<'_> {
                 return steps;
             }
             if repeats == max_repeats || !backends.spreads_one_client || start.elapsed() > MORE_CALLS_DEADLINE {
-                steps.untried(StepKind::Backend, format!("no call was seen at {}", listed(unreached)));
+                steps.untried(StepKind::Backend, format!("no test connection was seen at {}", listed(unreached)));
                 return steps;
             }
             repeats = max_repeats.min(4 * repeats);
@@ -338,7 +341,7 @@ impl IngressTrace<'_> {
         // have got no call may have got one, so mark its observation as unknown.
         if options.behind_nat || options.public_address().is_some() {
             for target in survey.targets.iter_mut().filter(|target| target.has_seen_no_call()) {
-                target.seen = Err(format!("NAT changes the source of the calls of host {}", options.name));
+                target.seen = Err(format!("NAT rewrites the source address of connections from host {}", options.name));
             }
         }
 
@@ -376,7 +379,7 @@ impl IngressTrace<'_> {
                         StepKind::Connect,
                         &host.name,
                         StepResult::Untried,
-                        format!("{to} is one of too many"),
+                        format!("{to} was not tested: there are too many addresses"),
                         None,
                     );
                     continue;
@@ -441,13 +444,13 @@ fn judge_open_port(
     let places = listed(state.open.iter().map(IpAddr::to_string));
     let addresses = called_addresses(state, wanted);
     if addresses.is_empty() {
-        let found = format!("{port} is open at {places} only");
-        let problem = format!("port {port} of host {host} is open at {places} only: publish it without an address");
+        let found = format!("{port} is only open on {places}");
+        let problem = format!("port {port} on host {host} is only open on {places}: publish it without an address");
         steps.add(StepKind::Port, host, StepResult::Failed, found, Some(problem));
         return None;
     }
 
-    steps.add(StepKind::Port, host, StepResult::Ok, format!("{port} is open at {places}"), None);
+    steps.add(StepKind::Port, host, StepResult::Ok, format!("{port} is open on {places}"), None);
     Some(addresses)
 }
 
@@ -477,7 +480,7 @@ fn report_answered(steps: &mut StepLog, survey: &Survey, calls: &[&ObservedCall]
     }
 
     let place = if reached.is_empty() { "a container".to_owned() } else { listed(reached) };
-    let found = format!("{} leads to {place}, called from host {}", first.plan.to, steps.here);
+    let found = format!("{} forwards to {place}, tested from host {}", first.plan.to, steps.here);
     steps.add(StepKind::Connect, entry_host, StepResult::Ok, found, None);
 }
 

@@ -39,13 +39,13 @@ pub(super) fn check(name: &str, sockets: &[ListeningSocket], to: SocketAddr, pro
 
     match accept_queue(socket, protocol) {
         Some(SocketQueue { waiting, backlog }) if waiting > backlog => ListenerCheck::Full(Fault {
-            found: format!("the accept queue of {name} at {} is full", socket.at),
+            found: format!("the accept queue of {name} on {} is full", socket.at),
             problem: format!(
-                "the server at port {port} of {name} does not accept connections, and {waiting} wait in its full \
-                 queue: it hangs or is overloaded; restart it, or give it a larger backlog"
+                "the server on port {port} of {name} is not accepting connections, and its accept queue is full \
+                 ({waiting} waiting): restart the server if it is hung, or increase its backlog if it is overloaded"
             ),
         }),
-        _ => ListenerCheck::Listens(format!("{name} listens at {}", socket.at)),
+        _ => ListenerCheck::Listens(format!("{name} listens on {}", socket.at)),
     }
 }
 
@@ -64,9 +64,9 @@ fn accept_queue(socket: &ListeningSocket, protocol: Protocol) -> Option<SocketQu
 fn wrong_address(name: &str, port: &str, to: SocketAddr, at_port: &[&ListeningSocket]) -> Fault {
     if at_port.iter().any(|socket| socket.at.ip().is_unspecified() && socket.at.is_ipv6()) {
         return Fault {
-            found: format!("{name} listens for IPv6 only"),
+            found: format!("{name} only listens on IPv6"),
             problem: format!(
-                "the server at port {port} of {name} listens for IPv6 only (IPV6_V6ONLY): let it listen at 0.0.0.0 too"
+                "the server on port {port} of {name} only listens on IPv6 (IPV6_V6ONLY): make it listen on 0.0.0.0 too"
             ),
         };
     }
@@ -74,8 +74,8 @@ fn wrong_address(name: &str, port: &str, to: SocketAddr, at_port: &[&ListeningSo
     let places = listed(at_port.iter().map(|socket| socket.at.ip().to_string()).into_set());
     let wildcard = if to.is_ipv4() { "0.0.0.0" } else { "::" };
     Fault {
-        found: format!("{name} listens at {places} only"),
-        problem: format!("the server at port {port} of {name} listens at {places} only: let it listen at {wildcard}"),
+        found: format!("{name} only listens on {places}"),
+        problem: format!("the server on port {port} of {name} only listens on {places}: make it listen on {wildcard}"),
     }
 }
 
@@ -89,11 +89,11 @@ fn closed_port(name: &str, port: &str, to: SocketAddr, at_other_ports: &[&Listen
     } else if open_ports.is_empty() {
         String::new()
     } else {
-        format!(", or call one of its open ports ({})", listed(open_ports.iter().map(u16::to_string)))
+        format!(", or connect to one of its open ports ({})", listed(open_ports.iter().map(u16::to_string)))
     };
     Fault {
         found: format!("port {port} of {name} is closed"),
-        problem: format!("nothing listens at port {port} in {name}: start its server{hint}"),
+        problem: format!("nothing is listening on port {port} in {name}: start its server{hint}"),
     }
 }
 
@@ -114,9 +114,9 @@ mod tests {
             assert_eq!(problem(&[socket], "10.0.0.2:80"), None, "{socket}");
         }
         let only = problem(&["127.0.0.1:80"], "10.0.0.2:80").unwrap();
-        assert!(only.ends_with("listens at 127.0.0.1 only: let it listen at 0.0.0.0"), "{only}");
-        assert!(problem(&["0.0.0.0:80"], "[fd00::2]:80").unwrap().ends_with("listen at ::"));
+        assert!(only.ends_with("only listens on 127.0.0.1: make it listen on 0.0.0.0"), "{only}");
+        assert!(problem(&["0.0.0.0:80"], "[fd00::2]:80").unwrap().ends_with("listen on ::"));
         let closed = problem(&["127.0.0.11:80", "0.0.0.0:443", "[::]:443"], "10.0.0.2:80").unwrap();
-        assert!(closed.ends_with("start its server, or call one of its open ports (443)"), "{closed}");
+        assert!(closed.ends_with("start its server, or connect to one of its open ports (443)"), "{closed}");
     }
 }

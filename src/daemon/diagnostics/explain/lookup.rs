@@ -62,7 +62,7 @@ pub(super) async fn resolve(
 
     let failure = match look_up_in(control, source, name).await {
         Ok(ContainerLookup::HostsFile(addresses)) => {
-            steps.ok(StepKind::Name, format!("{}, by /etc/hosts of {container}", name_is(name, &addresses)));
+            steps.ok(StepKind::Name, format!("{}, from /etc/hosts in {container}", name_is(name, &addresses)));
             return Ok(Resolution::Addresses(addresses));
         }
         Ok(ContainerLookup::Dns(_, lookup)) if !lookup.addresses.is_empty() => {
@@ -71,7 +71,7 @@ pub(super) async fn resolve(
         }
         // Without the container's resolv.conf, vxmesh's resolver was asked. The container may use another.
         Ok(ContainerLookup::Assumed(lookup)) if !lookup.addresses.is_empty() => {
-            let caveat = format!("at {RESOLVER_IP}, but no resolv.conf of {container} was found");
+            let caveat = format!("according to {RESOLVER_IP}, but no resolv.conf was found in {container}");
             steps.untried(StepKind::Name, format!("{} {caveat}", name_is(name, &lookup.addresses)));
             return Ok(Resolution::Addresses(lookup.addresses));
         }
@@ -145,13 +145,13 @@ fn report_container_fault(
     let container = &source.name;
     match in_container {
         LookupFailure::CouldNotRun(why) => {
-            let caveat = format!("for vxmesh's resolver, but {container} cannot be looked into: {why}");
+            let caveat = format!("according to vxmesh's resolver, but {container} cannot be inspected: {why}");
             steps.untried(StepKind::Name, format!("{} {caveat}", name_is(name, &addresses)));
             Ok(Resolution::Addresses(addresses))
         }
         LookupFailure::FoundNothing(failed) => {
             let problem = container_resolver_problem(control, source, &failed.servers, &failed.lookup);
-            Err(steps.fail(StepKind::Name, format!("{container} finds no address of {name}"), problem))
+            Err(steps.fail(StepKind::Name, format!("{container} cannot resolve {name}"), problem))
         }
     }
 }
@@ -159,8 +159,12 @@ fn report_container_fault(
 /// Fails the `name` step because the `servers` in the container's resolv.conf give no address.
 fn blame_container_resolvers(steps: &mut StepLog, container: &str, name: &str, servers: &[IpAddr]) -> StepFailed {
     let servers = listed(servers.iter().map(IpAddr::to_string));
-    let problem = format!("the resolvers in resolv.conf of {container} ({servers}) give no address of {name}");
-    steps.fail(StepKind::Name, format!("{name} has no address"), format!("{problem}: check the name, and them"))
+    let problem = format!("the resolvers in {container}'s resolv.conf ({servers}) return no address for {name}");
+    steps.fail(
+        StepKind::Name,
+        format!("{name} has no address"),
+        format!("{problem}: check the name and those resolvers"),
+    )
 }
 
 fn name_is(name: &str, addresses: &[IpAddr]) -> String {
@@ -204,18 +208,18 @@ async fn look_up_in(control: &Arc<Control>, source: &TraceSource, name: &str) ->
 /// Adds the rows of a DNS lookup that has given addresses.
 fn report_answer(steps: &mut StepLog, container: &str, name: &str, lookup: &StubLookup) {
     if lookup.is_truncated {
-        steps.untried(StepKind::Name, "the name has more addresses than an answer over UDP holds");
+        steps.untried(StepKind::Name, "the name has more addresses than fit in a UDP response");
     }
 
     let mut found = name_is(name, &lookup.addresses);
     if let Some(server) = lookup.server.filter(|server| *server != RESOLVER_IP) {
-        found += &format!(", by {server} in resolv.conf");
+        found += &format!(", according to {server} in resolv.conf");
     }
 
     let Some(silent) = lookup.silent.first() else { return steps.ok(StepKind::Name, found) };
     let problem = format!(
-        "the resolver {silent} in resolv.conf of {container} leaves queries unanswered, so lookups take seconds: \
-         remove or mend it"
+        "the resolver {silent} in {container}'s resolv.conf does not answer, so lookups take several seconds: remove \
+         or fix it"
     );
     steps.add_here(StepKind::Name, StepResult::Impaired, found, Some(problem));
 }
@@ -237,15 +241,16 @@ fn container_resolver_problem(
     let all = listed(servers.iter().map(IpAddr::to_string));
     if !asks_vxmesh_first(source, servers) {
         let does = if found.server.is_some() { "does not know the name" } else { "does not answer" };
-        return format!(
-            "resolv.conf of {container} names {all}, which {does}: let it begin with `nameserver {RESOLVER_IP}`"
-        );
+        return format!("{container}'s resolv.conf lists {all}, which {does}: put `nameserver {RESOLVER_IP}` first");
     }
     match control.container_dns.failure(source.attachment.namespace) {
         Some(why) => why,
-        None if found.server.is_some() => format!("the resolver at {all} has only just learned the name: try again"),
+        None if found.server.is_some() => {
+            format!("the resolver at {all} failed to resolve the name a moment ago, but resolves it now: try again")
+        }
         None => format!(
-            "the resolver at {all} gets no query of {container}: see whether lo is up, and look at its firewall"
+            "the resolver at {all} is not receiving queries from {container}: check that lo is up in the container, \
+             and check its firewall"
         ),
     }
 }

@@ -101,9 +101,7 @@ impl Control {
                 step: StepKind::Source.name().to_owned(),
                 node_name: self.lock().node.machine.name_of(&source_node),
                 result: StepResult::Untried,
-                found: format!(
-                    "{host_runs_old_version}, which does not look into {container}, and calls one address only"
-                ),
+                found: format!("{host_runs_old_version}, which cannot inspect {container} and only tests one address"),
             };
             explanation.steps.insert(0, caveat);
         }
@@ -133,7 +131,7 @@ impl Control {
     /// The explanation if the source container's node does not answer.
     fn without_source(&self, name: &str, why: String) -> Explanation {
         let mut steps = StepLog::new(&self.options.name);
-        steps.fail(StepKind::Source, format!("the host of {name} gives no explanation"), why);
+        steps.fail(StepKind::Source, format!("cannot get an explanation from the host that runs {name}"), why);
         steps.up_to_failure()
     }
 

@@ -53,7 +53,7 @@ pub(super) fn diagnose(
     let is_chosen = |network: &NetworkRecord| chosen.is_some_and(|chosen| chosen.id == network.id);
 
     if let Some((service, network)) = services.iter().find(|(_, network)| is_chosen(network)) {
-        let found = format!("{name} has no address now; it is service {} on {}", service.name, network.name);
+        let found = format!("{name} currently has no address; it is service {} on {}", service.name, network.name);
         steps.impaired(StepKind::Name, found);
         steps.record_silent_owner(silent_host_of_service(node, now, &service.id));
         return Ok(UnresolvedTarget::Service { service: service.id, network: network.id });
@@ -62,7 +62,10 @@ pub(super) fn diagnose(
     if let Some((endpoint, network)) = endpoints.iter().find(|(_, network)| is_chosen(network))
         && let Some(ip) = endpoint.addresses.first()
     {
-        steps.impaired(StepKind::Name, format!("{name} has no address now; it was {ip} on {}", network.name));
+        steps.impaired(
+            StepKind::Name,
+            format!("{name} currently has no address; its last address was {ip} on {}", network.name),
+        );
         return Ok(UnresolvedTarget::Away(*ip));
     }
 
@@ -133,20 +136,24 @@ fn fail_for_policy(steps: &mut StepLog, tables: &Tables, source: &TraceSource, t
         if let Some(RefusalCause::Denied(id)) = policy.judge_query(&query).refusal() {
             let rule = tables.describe_rule(id).unwrap_or_default();
             let found = format!("{container} -> {name} is refused by rule {id} ({rule})");
-            return steps.fail(StepKind::Policy, &found, format!("{found}; `vxmesh policy rm {id}` removes it"));
+            return steps.fail(
+                StepKind::Policy,
+                &found,
+                format!("{found}; remove the rule with `vxmesh policy rm {id}`"),
+            );
         }
     }
 
     let found = format!("{container} -> {name} is refused: no egress rule of {container} allows the name");
     // Without a port, a name opens every site at its addresses.
     let target = Destination { port: to.port.or(Some((443, Protocol::Tcp))), host: name.to_owned() };
-    steps.fail(StepKind::Policy, &found, format!("{found}; `vxmesh policy allow {container} {target}` opens it"))
+    steps.fail(StepKind::Policy, &found, format!("{found}; allow it with `vxmesh policy allow {container} {target}`"))
 }
 
 /// The problem of a destination on a network that the container is not on.
 pub(super) fn other_network(source: &TraceSource, destination: &str, network: &NetworkRecord) -> String {
     format!(
-        "{destination} is on network {}, and {} is on {}: attach both to one network, or publish a port",
+        "{destination} is on network {}, and {} is on {}: attach both to the same network, or publish a port",
         network.name,
         source.name,
         source.networks()
@@ -155,20 +162,22 @@ pub(super) fn other_network(source: &TraceSource, destination: &str, network: &N
 
 /// The problem of a name that nothing in the cluster has.
 fn unknown(source: &TraceSource, name: &str, why: DnsLookupError) -> String {
-    let inside = format!("no container or service on {} has the name {name}", source.networks());
-    let lists = "`vxmesh endpoint ls` and `vxmesh service ls` show the names";
+    let inside = format!("no container or service on {} is named {name}", source.networks());
+    let lists = "`vxmesh endpoint ls` and `vxmesh service ls` list the available names";
     match why {
         DnsLookupError::NotInCluster if source.interfaces.iter().all(|(_, network)| network.internal) => {
-            format!("{inside}, and internal networks have no names of the outside: {lists}")
+            format!("{inside}, and internal networks cannot resolve external names: {lists}")
         }
         DnsLookupError::NotInCluster => format!("{inside}: {lists}"),
-        DnsLookupError::Blocked => format!("{inside}, and no rule allows that name outside: see `vxmesh policy ls`"),
+        DnsLookupError::Blocked => {
+            format!("{inside}, and no rule allows it as an external name: see `vxmesh policy ls`")
+        }
         DnsLookupError::NotUpstream => {
-            format!("{inside}, and the resolvers outside give no address: {lists}")
+            format!("{inside}, and the upstream resolvers return no address: {lists}")
         }
         DnsLookupError::UpstreamFailed => format!(
-            "{inside}, and the resolvers outside do not answer: check the name and the host's /etc/resolv.conf, or set \
-             the key `dns` and reload the daemon"
+            "{inside}, and the upstream resolvers do not answer: check the name and the host's /etc/resolv.conf, or \
+             set `dns` in the configuration and reload the daemon"
         ),
     }
 }

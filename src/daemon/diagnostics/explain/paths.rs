@@ -119,13 +119,17 @@ fn judge(
     };
     if !frames_pass {
         let is_dead = ping.control_tcp.is_none() && ping.control_udp.is_none();
-        let found = if is_dead { format!("{peer} does not answer") } else { format!("no frames to and from {peer}") };
+        let found = if is_dead {
+            format!("{peer} does not answer")
+        } else {
+            format!("no traffic completes the round trip to {peer}")
+        };
         return PathFinding { node, result: StepResult::Failed, found, problem: advice };
     }
 
     if let Some(why) = lack_of_session {
         let found = format!("no encrypted session with {peer}");
-        let problem = format!("the network is encrypted, and there is no session with {peer}: {why}");
+        let problem = format!("the network is encrypted, but there is no session with {peer}: {why}");
         return PathFinding { node, result: StepResult::Failed, found, problem: Some(problem) };
     }
 
@@ -137,7 +141,7 @@ fn judge(
 
     // `probed` says that frames pass, but this ping got no reply on the VXLAN port, so there is no time to show.
     let Some(round_trip_micros) = ping.data_there else {
-        let found = format!("frames pass to {peer} and back");
+        let found = format!("traffic completes the round trip to {peer}");
         return PathFinding { node, result: StepResult::Impaired, found, problem };
     };
 

@@ -93,7 +93,7 @@ impl PolicyJudge<'_> {
         // A rule that allows a domain also checks the TLS server name on port 443, but a test connection sends none.
         let is_https = to.port() == 443 && self.survey.protocol == Protocol::Tcp;
         if is_https && matches!(verdict, PolicyVerdict::AllowByName(_)) {
-            steps.untried(StepKind::Policy, "the TLS server name must be the same, and none was sent");
+            steps.untried(StepKind::Policy, "the TLS server name must also match, but the test did not send one");
         }
 
         let connection = format!("{} -> {}", source.name, self.describe_destination(call));
@@ -195,7 +195,9 @@ impl PolicyJudge<'_> {
 
         let (result, outcome) = match verdict {
             PolicyVerdict::Refuse(_) => (StepResult::Failed, "is refused"),
-            PolicyVerdict::WouldRefuse(_) => (StepResult::Impaired, "passes in the dry run, but would be refused"),
+            PolicyVerdict::WouldRefuse(_) => {
+                (StepResult::Impaired, "is allowed in dry-run mode, but would otherwise be refused")
+            }
             _ => (StepResult::Ok, "is allowed"),
         };
         let found = format!("{connection} {outcome}{why}");

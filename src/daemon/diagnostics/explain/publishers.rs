@@ -93,9 +93,12 @@ fn report_unpublished(steps: &mut StepLog, tables: &Tables, port: u16, protocol:
     let alike = PortRange::join(alike.cloned());
 
     let remedy = if !alike.is_empty() {
-        format!("clients must call the left port of {}", listed(alike.iter().map(ToString::to_string)))
+        format!(
+            "clients must connect to the published (left-hand) port of {}",
+            listed(alike.iter().map(ToString::to_string))
+        )
     } else if tables.services().any(ServiceRecord::is_of_swarm) {
-        "publish it with `docker service update --publish-add` in the context vxmesh".to_owned()
+        "publish it with `docker service update --publish-add` in the vxmesh Docker context".to_owned()
     } else {
         "publish it with `vxmesh service update SERVICE --publish-add PORT`, or attach with --publish".to_owned()
     };
@@ -113,7 +116,10 @@ fn report_port_of_docker(
     service: &ServiceRecord,
     port: &Published,
 ) -> StepFailed {
-    let found = format!("service {} publishes {port}, opened by Docker: vxmesh does not see its clients", service.name);
+    let found = format!(
+        "service {} publishes {port}, but Docker opens the port, so vxmesh cannot see its clients",
+        service.name
+    );
     let problem = docker_ports::problem(tables, service).map(|problem| problem.what);
     let result = if problem.is_some() { StepResult::Impaired } else { StepResult::Untried };
 
@@ -148,7 +154,7 @@ impl PortBackends {
 
         let room = end - targets.len();
         if self.endpoints.len() > room {
-            let found = format!("{} containers are not checked: there are too many", self.endpoints.len() - room);
+            let found = format!("{} containers were not checked: there are too many", self.endpoints.len() - room);
             steps.untried(StepKind::Backend, found);
         }
         for (endpoint, port) in self.endpoints.iter().take(room) {

@@ -90,7 +90,9 @@ impl RouteLookup<'_> {
         if let Some((_, network)) = self.source.interfaces.iter().find(|(_, network)| self.is_on_link(network, ip)) {
             if tables.is_isolated(network) {
                 let name = &network.name;
-                let problem = format!("network {name} carries published ports only: put both on another network");
+                let problem = format!(
+                    "network {name} only carries traffic for published ports: attach both containers to another network"
+                );
                 return Err(steps.fail(StepKind::Route, format!("{ip} is on network {name}"), problem));
             }
             return self.within(steps, network, to, "");
@@ -124,7 +126,7 @@ impl RouteLookup<'_> {
         }
 
         if egress.rules.is_host_service(to) && self.own_rule_opens_host_port(to.port(), protocol) {
-            steps.ok(StepKind::Route, format!("{to} is a port of this host, which a rule opens"));
+            steps.ok(StepKind::Route, format!("on this host, {to} is a port that is allowed by a rule"));
             return Ok(NextHop::Elsewhere);
         }
 
@@ -143,9 +145,9 @@ impl RouteLookup<'_> {
 
         if !is_allowed {
             let problem = closed_address_problem(&steps.here, &egress.rules, to);
-            return Err(steps.fail(StepKind::Route, format!("{ip} is closed to containers"), problem));
+            return Err(steps.fail(StepKind::Route, format!("{ip} is blocked for containers"), problem));
         }
-        steps.ok(StepKind::Route, format!("{ip} is outside, and open to containers"));
+        steps.ok(StepKind::Route, format!("{ip} is an external address that containers may reach"));
         Ok(NextHop::Elsewhere)
     }
 
@@ -185,21 +187,21 @@ impl RouteLookup<'_> {
         let planned = self.plan.network(network.vni);
         if planned.is_some_and(|planned| planned.is_gateway(ip)) {
             let problem = format!(
-                "{ip} is the gateway of network {name}, which only answers pings and DNS: \
-                 call a container, or an address of a host"
+                "{ip} is the gateway of network {name}, which only answers pings and DNS: connect to a container or a \
+                 host address instead"
             );
             return Err(steps.fail(StepKind::Route, format!("{ip} is the gateway"), problem));
         }
         // Two kinds of address have no known owner, and may still answer: a shared one, which containers may take
         // besides their own, and one behind a foreign VTEP, such as a Linux vxlan device.
         if planned.is_some_and(|planned| planned.is_shared(ip) || !planned.foreign.is_empty()) {
-            steps.ok(StepKind::Route, format!("{ip} is a shared address of {name}, or behind a foreign VTEP"));
+            steps.ok(StepKind::Route, format!("{ip} is a shared address on {name}, or is behind a foreign VTEP"));
             return Ok(NextHop::Elsewhere);
         }
 
         let problem =
             format!("no container on network {name} has the address {ip}: `vxmesh endpoint ls` shows the addresses");
-        Err(steps.fail(StepKind::Route, format!("nobody has {ip}"), problem))
+        Err(steps.fail(StepKind::Route, format!("no container has {ip}"), problem))
     }
 
     /// The endpoint that has `ip`, even if its node is down.
@@ -233,11 +235,11 @@ impl RouteLookup<'_> {
             )
         } else if chosen.is_none() {
             format!(
-                "{name} has no address of the family of {ip}: add such a subnet with `vxmesh network update NETWORK \
-                 --subnet CIDR`, and attach the container again"
+                "{name} has no address in the same IP family as {ip}: add a subnet of that family with `vxmesh network \
+                 update NETWORK --subnet CIDR`, and reattach the container"
             )
         } else {
-            format!("host {} has no egress at present: `vxmesh status` there says why", steps.here)
+            format!("host {} currently has no egress: run `vxmesh status` there to see why", steps.here)
         };
         Err(steps.fail(StepKind::Route, format!("no route to {ip}"), problem))
     }
@@ -255,17 +257,17 @@ fn closed_address_problem(here: &str, rules: &EgressDenyList, to: SocketAddr) ->
 
     match with_allow_egress.allow(to) {
         true if rules.is_host_service(to) && to.port() > 0 => format!(
-            "host {here} keeps {ip} closed to containers: add it to `allow-egress` there and reload the daemon, or \
-             allow host:{} to this one",
+            "host {here} blocks containers from reaching {ip}: add the address to `allow-egress` on that host and \
+             reload the daemon, or allow host:{} for this container",
             to.port()
         ),
         true => format!(
-            "host {here} keeps {ip} closed to containers: add it to `allow-egress` there and reload the daemon, if \
-             they may reach it"
+            "host {here} blocks containers from reaching {ip}: add the address to `allow-egress` on that host and \
+             reload the daemon"
         ),
         false => format!(
-            "host {here} keeps {to} closed to containers, and no option opens it: \
-             it is a port of vxmesh, or no single machine has the address"
+            "host {here} always blocks containers from reaching {to}: it is one of vxmesh's own ports, or is not a \
+             unicast address"
         ),
     }
 }

@@ -129,7 +129,7 @@ impl Server<'_> {
     fn why_unknown(&self) -> String {
         match &self.observed.state {
             Ok(_) => String::new(),
-            Err(why) => format!("cannot look into {}: {why}", self.observed.target.name),
+            Err(why) => format!("cannot inspect {}: {why}", self.observed.target.name),
         }
     }
 }

@@ -221,8 +221,9 @@ impl StepLog {
         let mut problem = failures.chain(&findings).find_map(|finding| finding.problem.clone());
         if has_failures && let (Some(problem), Some(host)) = (&mut problem, &self.silent_owner) {
             let word = shell_word(host);
-            *problem +=
-                &format!("; if host {host} is gone for good, `vxmesh node rm {word}` releases its names and ports");
+            *problem += &format!(
+                "; if host {host} is permanently lost, run `vxmesh node rm {word}` to release its names and ports"
+            );
         }
         Explanation { steps, problem }
     }

@@ -372,7 +372,7 @@ impl Survey {
         for (place, index) in watch.targets.iter().enumerate() {
             self.targets[*index].seen = match seen.as_ref().map(|taps| taps.get(place)) {
                 Ok(Some(Some(tap))) => Ok(tap.clone()),
-                Ok(Some(None)) => Err("its host has no open interface for it".to_owned()),
+                Ok(Some(None)) => Err("its interface is not open on its host".to_owned()),
                 Ok(None) => Ok(TapSightings::new()),
                 Err(why) => Err(why.clone()),
             };
@@ -410,7 +410,7 @@ impl Survey {
         // The answer has one state for each container, in the order of the request.
         for (place, target) in targets.into_iter().enumerate() {
             let state = match &answer {
-                Ok(states) => states.get(place).cloned().unwrap_or(Err("its host says nothing of it".to_owned())),
+                Ok(states) => states.get(place).cloned().unwrap_or(Err("its host returned no information".to_owned())),
                 Err(why) => Err(why.clone()),
             };
             let listeners = state.as_ref().ok().map(|state| state.listeners.clone());

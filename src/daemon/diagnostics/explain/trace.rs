@@ -109,14 +109,14 @@ impl PathTrace<'_> {
     fn report_missing_calls(&mut self, has_address: bool, inspection_error: Option<String>) -> Result<(), StepFailed> {
         if !has_address && !self.steps.has_failures() {
             let problem =
-                format!("DNS has no address for {} at present, but all else is well: try again", self.to.host);
+                format!("DNS currently has no address for {}, but all other checks passed: try again", self.to.host);
             return Err(self.steps.fail(StepKind::Name, "no address in DNS", problem));
         }
 
         if !self.has_port() {
-            self.steps.untried(StepKind::Listener, format!("name a port, as in {}", self.with_port(80)));
+            self.steps.untried(StepKind::Listener, format!("specify a port, as in {}", self.with_port(80)));
         } else if let Some(why) = inspection_error {
-            self.steps.untried(StepKind::Connect, format!("cannot call from {}: {why}", self.source.name));
+            self.steps.untried(StepKind::Connect, format!("cannot connect from {}: {why}", self.source.name));
         }
         Ok(())
     }
@@ -144,7 +144,7 @@ impl PathTrace<'_> {
         if addresses.len() > MAX_PROBE_TARGETS {
             let left_out = addresses.len() - MAX_PROBE_TARGETS;
             addresses.truncate(MAX_PROBE_TARGETS);
-            self.steps.untried(StepKind::Name, format!("{left_out} addresses are not tried: there are too many"));
+            self.steps.untried(StepKind::Name, format!("{left_out} addresses were not tested: there are too many"));
         }
         addresses
     }
@@ -277,7 +277,7 @@ impl PathTrace<'_> {
             Err(why) => {
                 self.steps.untried(
                     StepKind::Source,
-                    format!("{name} was given {addresses}, but cannot be looked into: {why}"),
+                    format!("{name} was assigned {addresses}, but cannot be inspected: {why}"),
                 );
             }
         }
@@ -294,7 +294,7 @@ impl PathTrace<'_> {
         // be the cause.
         let answered_first = calls.first().filter(|call| survey.is_answered(call));
         if answered_first.is_some() {
-            attempt.steps.overrule(StepResult::Ok, ", but the call is answered");
+            attempt.steps.overrule(StepResult::Ok, ", but the test connection succeeded");
         } else if let Some(fault) = self.source_fault(attempt, interfaces) {
             attempt.steps.fail(StepKind::Source, fault.found, fault.problem);
         }
@@ -345,7 +345,7 @@ impl PathTrace<'_> {
 
         let mut found = calls::answered(call, survey.protocol);
         if backends > 1 {
-            found += &format!("; {} of {backends} backends have answered", backends - unreached.len());
+            found += &format!("; {} of {backends} backends answered", backends - unreached.len());
         }
 
         // With no known container behind it, the address may be a published port of another host. That host's proxy
@@ -358,7 +358,7 @@ impl PathTrace<'_> {
         }
 
         if is_faultless && !unreached.is_empty() {
-            steps.untried(StepKind::Backend, format!("no call was seen at {}", listed(unreached)));
+            steps.untried(StepKind::Backend, format!("no test connection was seen at {}", listed(unreached)));
         }
     }
 
@@ -380,12 +380,15 @@ impl PathTrace<'_> {
 /// Adds the rows for a connection that another host's proxy may have accepted at the published port `to`. `found`
 /// describes the answer. What the answer does not prove counts as untried.
 fn report_answer_of_proxy(steps: &mut StepLog, to: SocketAddr, port: &PortOfHost, found: String) {
-    let hint = format!("`vxmesh explain --from-outside {to}` follows it");
-    steps.untried(StepKind::Backend, format!("a host accepts at a published port before its container does: {hint}"));
+    let hint = format!("trace it with `vxmesh explain --from-outside {to}`");
+    steps.untried(
+        StepKind::Backend,
+        format!("the host accepts connections on a published port before they reach the container: {hint}"),
+    );
 
     // The proxy accepts even while its host's daemon does not run, and nothing is forwarded then.
     if port.may_be_down {
-        steps.untried(StepKind::Connect, found + ", but a host is down that may have it");
+        steps.untried(StepKind::Connect, found + ", but the port may belong to a host that is down");
     } else {
         steps.ok(StepKind::Connect, found);
     }
@@ -404,7 +407,7 @@ fn allow_fallback(attempts: &mut [AddressAttempt], survey: &Survey) {
         let other_family_works = !others.is_empty() && others.iter().all(|attempt| works(attempt, survey));
 
         if other_family_works && these.iter().all(|attempt| is_refused_at_once(attempt, survey)) {
-            let because = format!("; most programs go on with {other_family}");
+            let because = format!("; most programs fall back to {other_family}");
             for attempt in these {
                 attempt.steps.overrule(StepResult::Impaired, &because);
             }

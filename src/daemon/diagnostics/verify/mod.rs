@@ -38,7 +38,7 @@ const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 impl Control {
     /// Verifies an encrypted network with each host, or one, that has endpoints on it.
     pub fn verify(&self, reference: &str, request: &Verify) -> Result<Verification, Error> {
-        self.require_root("watching the underlay", "run `network verify` on a host whose daemon has root")?;
+        self.require_root("capturing on the underlay", "run `network verify` on a host whose daemon runs as root")?;
         let (network, peers) = self.to_verify(reference, request.node.as_deref())?;
         let _alone = self.verifying.lock();
         let mut verification = Verification { network, passed: true, peers: Vec::new() };
@@ -59,7 +59,7 @@ impl Control {
         let name = network.name.clone();
         if !network.encrypted() {
             return Err(Error::conflict(format!(
-                "network {name} is not encrypted: there is nothing to verify; create one with --opt encrypted"
+                "network {name} is not encrypted, so there is nothing to verify: create a network with --opt encrypted"
             )));
         }
 
@@ -67,7 +67,7 @@ impl Control {
         let plan = self.plan.load();
         let Some(planned) = plan.network(network.vni) else {
             return Err(Error::conflict(format!(
-                "network {name} has no endpoint on this host: verify it from a host that has one"
+                "network {name} has no endpoint on this host: run the command on a host that has one"
             )));
         };
 
@@ -83,8 +83,8 @@ impl Control {
         }
         if peers.is_empty() {
             return Err(Error::conflict(format!(
-                "network {name} has no endpoint on {}: attach one there first",
-                node.unwrap_or("another host that is up")
+                "network {name} has no endpoint on {}: attach a container there first",
+                node.unwrap_or("any other host that is up")
             )));
         }
         Ok((name, peers))
@@ -165,7 +165,7 @@ impl CapturedFrames {
         let CapturedFrames { sent, received, plaintext } = self;
         let is_all_captured = sent.len() >= VERIFY_FRAMES && received.len() >= VERIFY_FRAMES;
         let found = format!(
-            "{} datagrams sent and {} received, sealed; {plaintext} with a plaintext frame",
+            "{} encrypted datagrams sent and {} received; {plaintext} contained a plaintext frame",
             sent.len(),
             received.len()
         );
@@ -176,8 +176,9 @@ impl CapturedFrames {
     /// their size, which a host that relays them changes.
     fn check_no_plaintext_behind_nat(&self) -> Check {
         let plaintext = self.plaintext;
-        let found =
-            format!("{plaintext} datagrams with a plaintext frame; replays and forgeries are not tried behind NAT");
+        let found = format!(
+            "{plaintext} datagrams contained a plaintext frame; replays and forgeries are not tested behind NAT"
+        );
         check("the underlay shows no clear byte", plaintext == 0, found)
     }
 }
@@ -356,7 +357,7 @@ impl<'a> VerifyRun<'a> {
         let sent = datagrams.len();
 
         let Some(got_through) = self.fence()? else {
-            return Ok(check(name, false, format!("{sent} sent, and then the other host did not answer any more")));
+            return Ok(check(name, false, format!("{sent} sent, then the other host stopped responding")));
         };
         Ok(check(name, sent > 0 && got_through == 0, format!("{sent} sent, {got_through} got through")))
     }

@@ -80,7 +80,7 @@ impl HostPortRequest {
         for number in first..=last {
             let port = Published { published: Some(number), ..self.port.clone() };
             let tried = match here.holder(&port) {
-                Some(holder) => Err(format!("{holder} has it")),
+                Some(holder) => Err(format!("it is in use by {holder}")),
                 // vxmesh itself has the port open, for a container of another host, so a trial bind would fail.
                 None if first == last && here.leads_elsewhere(&port) => Ok(()),
                 // Only the last error is shown, so only it needs to name the process that has the port.
@@ -101,7 +101,7 @@ impl HostPortRequest {
             true => format!(
                 "port is already allocated, or cannot be opened: {first}/{protocol}: {why}; publish another port"
             ),
-            false => format!("no port of {first}-{last}/{protocol} is free ({last}: {why}): publish a wider range"),
+            false => format!("no port in {first}-{last}/{protocol} is free ({last}: {why}): publish a wider range"),
         }))
     }
 }

@@ -49,7 +49,7 @@ impl Control {
             }
             // The cluster's tables or the disk may be full. No rule misses the labels, so the container goes without.
             if has_only_labels {
-                tracing::debug!("an endpoint does not get its labels: {e}");
+                tracing::debug!("cannot apply an endpoint's labels: {e}");
             } else {
                 self.store_labels(id, Labels::new(), rules, rate)?;
             }

@@ -100,700 +100,702 @@ macro_rules! problems {
 
 problems! {
     "address" {
-        address_missing[address](why) => "other hosts cannot reach this one"
+        address_missing[address](why) => "other hosts cannot reach this host"
             Why "{why}";
-        address_taken[address](mac) => "the machine with MAC {mac} has this host's address {address} too"
-            And "it gets this host's packets"
-            Do "give one of the two another address";
-        address_shared[node](address) => "node {node} has this host's address {address} too"
-            So "frames for one of the two reach the other"
-            Do "give one of them another address"
-            Or "restart their daemons with an --advertise that differs";
-        name_shared[id](name) => "node {id} is named {name} as this one is"
-            Do "restart one of the two daemons with another --name";
-        /// Another host has a copy of the data directory, or may have one. This host gives out no addresses meanwhile.
+        address_taken[address](mac) => "the machine with MAC {mac} also uses this host's address {address}"
+            And "that machine receives packets meant for this host"
+            Do "change the address of one of the two machines";
+        address_shared[node](address) => "host {node} also uses this host's address {address}"
+            So "frames reach the wrong host"
+            Do "change the address of one of the two hosts"
+            Or "restart their daemons with different --advertise addresses";
+        name_shared[id](name) => "two hosts are named {name}: this host and {id}"
+            Do "restart either daemon with a different --name";
+        /// Another host may have a copy of the data directory. Meanwhile, this host allocates no addresses.
         identity_shared(notice) => "another host may have this host's identity"
             Advises "{notice}";
     }
     "cluster" {
-        cluster_sought(), quiet => "this host looks for its cluster";
-        /// The hosts of `join` do not answer or have another token, or the token's file cannot be read.
+        cluster_sought(), quiet => "this host is looking for its cluster";
+        /// The hosts in `join` do not answer or have a different token, or the token file is unreadable.
         cluster_awaited(why) => "this host has not found its cluster"
             Says "{why}";
-        /// A host without networks and other members joins the other cluster by itself, if it has `token-file`.
+        /// A host with `token-file` and no networks or peers joins the other cluster automatically.
         cluster_split[host]() => "{host} has this cluster's token, but is in another cluster"
-            When "on each host of the one that you give up"
-            Do "detach the containers, run `vxmesh cluster leave`, or on its last host `vxmesh network rm NETWORK`, \
-                and then `vxmesh cluster join --token - HOST` with a host of the other";
-        /// Another host has removed this one. `vxmesh cluster leave` starts afresh.
-        host_removed(notice) => "this host is no member of its cluster any more"
+            When "on each host of the cluster you want to abandon"
+            Do "detach the containers, run `vxmesh cluster leave` (or `vxmesh network rm NETWORK` on the last host), \
+                then join the other cluster with `vxmesh cluster join --token - HOST`";
+        /// Another host removed this host. Run `vxmesh cluster leave` to start over.
+        host_removed(notice) => "this host is no longer a member of its cluster"
             Advises "{notice}";
         // The decision has no quorum that could be verified, and a compromised member could say the same.
-        unreached_disowns[node]() => "node {node} says that this host was removed, as by `vxmesh cluster recover`"
-            When "if `vxmesh node ls` there agrees"
-            Do "run `vxmesh cluster leave` here, and join again";
-        history_missed() => "this host has missed removals that the cluster has forgotten since"
+        unreached_disowns[node]() =>
+            "host {node} reports that this host was removed, possibly by `vxmesh cluster recover`"
+            When "if `vxmesh node ls` on that host confirms the removal"
+            Do "run `vxmesh cluster leave` on this host and rejoin";
+        history_missed() => "this host missed some member removals, and the cluster no longer records them"
             So "it cannot catch up"
-            Do "run `vxmesh cluster leave --force` here, and join again";
+            Do "run `vxmesh cluster leave --force` on this host and rejoin";
         records_left_out(count, kind, refusal) =>
-            "this version left out {count} stored records, one of them among the {kind}"
+            "this vxmesh version skipped {count} stored records, including one in the {kind} table"
             Aside "{refusal}"
-            Do "create them again with shorter names and labels, or report this";
+            Do "recreate them with shorter names and labels, or report a bug";
         no_public_member() => "all members are behind NAT"
-            So "none reaches another"
-            Do "restart one that the others can reach without --behind-nat, and run `vxmesh cluster join --token - \
-                HOST` with its address on the others"
-            Or "bring in a new public host with `vxmesh cluster invite HOST`";
-        /// Until then, this host may get a vote, and earlier versions report its absence.
-        intermittent_ignored(why) => "--intermittent is not in force yet"
+            So "they cannot reach each other"
+            Do "restart a reachable member without --behind-nat, then run `vxmesh cluster join --token - HOST` on the \
+                others, where HOST is that member"
+            Or "add a public host with `vxmesh cluster invite HOST`";
+        /// Until then, this host may become a voter, and earlier versions report its absence.
+        intermittent_ignored(why) => "--intermittent is not in effect yet"
             Advises "{why}";
-        voters_away(voters, away) => "the cluster has no voter to spare"
+        voters_away(voters, away) => "the cluster has no spare voter"
             So "if one of the voters {voters} is lost, only `vxmesh cluster recover` can remove hosts"
-            Do "bring back {away}"
-            Or "have another host in the cluster to vote instead";
-        voters_new(voters, new) => "the cluster has no voter to spare"
+            Do "bring {away} back online"
+            Or "add another host that can vote";
+        voters_new(voters, new) => "the cluster has no spare voter"
             So "if one of the voters {voters} is lost, only `vxmesh cluster recover` can remove hosts"
-            Because "new hosts ({new}) vote only after a day"
+            Because "new hosts ({new}) only become voters after a day"
             When "until then"
-            Do "take a voter out by `vxmesh cluster leave` only";
-        ranges_unsettled(nodes, command) => "address ranges of removed nodes cannot be used again"
-            Why "they wait until these nodes answer: {nodes}"
-            Do "start their daemons"
-            Or "remove them too with {command}";
-        /// The nodes are intermittent, so their absence is no problem until then.
-        ranges_exhausted[resource](nodes, command) after 5 s => "no {resource} are free but those of removed nodes"
-            Why "they cannot be used again before these nodes answer: {nodes}"
-            Do "start their daemons"
-            Or "remove them too with {command}";
+            Do "remove voters only with `vxmesh cluster leave`";
+        ranges_unsettled(nodes, command) => "address ranges of removed hosts cannot be reused"
+            Why "these hosts must answer first: {nodes}"
+            Do "start the daemons on those hosts"
+            Or "remove those hosts too with {command}";
+        /// Until then, the absence of these intermittent hosts is not reported.
+        ranges_exhausted[resource](nodes, command) after 5 s => "the only free {resource} belong to removed hosts"
+            Why "they cannot be reused until these hosts answer: {nodes}"
+            Do "start the daemons on those hosts"
+            Or "remove those hosts too with {command}";
         clone_found[address]() => "the host at {address} has a copy of this host's data directory"
-            And "a host that starts with a copy becomes a node of its own";
-        clone_renamed[address](count) => "this host has a copy of the data directory of the host at {address}"
-            So "it is a new node now"
-            Do "{count} of its endpoints are to be attached again";
+            And "the cloned host will become a separate member";
+        clone_renamed[address](count) => "this host's data directory was copied from the host at {address}"
+            So "this host is now a new member"
+            Do "reattach the {count} endpoints that were detached";
     }
     "config" {
-        config_refused(why) => "the daemon runs with its old settings, and would not start with the new ones"
+        config_refused(why) => "the new settings are invalid, so the daemon keeps its old ones"
             Why "{why}"
-            Do "mend that, then reload it again (SIGHUP)";
-        seccomp_missing(why) => "the daemon runs without its seccomp filter"
+            Do "fix the error before restarting, then reload the daemon (SIGHUP)";
+        seccomp_missing(why) => "the daemon is running without its seccomp filter"
             Aside "{why}"
-            So "whoever compromises it can become root in spite of --user"
-            Do "run it on a kernel with CONFIG_SECCOMP_FILTER, and allow it seccomp(2)";
+            So "an attacker who compromises it can become root despite --user"
+            Do "use a kernel with CONFIG_SECCOMP_FILTER, and allow seccomp(2)";
     }
     "disk" {
-        disk_full[directory]() => "the disk of {directory} is full"
-            So "changes are refused unless root's reserve has room, and other hosts then hear nothing new of this one"
-            Do "make room there";
+        disk_full[directory]() => "the disk containing {directory} is full"
+            So "once root's reserved space runs out, this host will refuse changes and stop sending updates"
+            Do "free up space";
         disk_unwritable[directory]() unless disk_full => "changes cannot be written to {directory}"
-            So "other hosts hear nothing new of this one"
-            Do "see whether the disk is read-only or broken";
-        disk_hangs[writer](seconds, harm) => "job {writer} has waited for the disk for {seconds} s"
+            So "other hosts get no updates from this host"
+            Do "check whether the disk is read-only or broken";
+        disk_hangs[writer](seconds, harm) => "the {writer} job has been waiting for the disk for {seconds} s"
             So "{harm}"
-            Do "see `dmesg`, and whether the disk of the data directory is overloaded or its server is away";
+            Do "check `dmesg`, and check whether the data directory's disk is overloaded or unreachable";
         directory_exposed[directory](command) => "other users of this host can write to {directory}"
-            And "it has the keys of this host and the cluster"
+            And "that directory contains the host and cluster keys"
             Do "run `{command}`";
-        commit_lost[directory]() => "the last change before this start was damaged in {directory}"
-            And "it is lost unless another host has it"
-            Do "check the disk and your latest changes, such as `vxmesh policy ls`, and restart the daemon to end this \
-                notice";
+        commit_lost[directory]() => "at startup, the last change saved in {directory} was found to be corrupt"
+            And "that change is lost unless another host has a copy"
+            Do "check the disk and your latest changes (such as `vxmesh policy ls`), then restart the daemon to clear \
+                this notice";
     }
     "dns" {
         gateway_query_rate[container]() =>
-            "DNS queries of {container} to its gateway are dropped above {GATEWAY_QUERY_RATE} a second"
-            Do "let it cache the answers";
-        queries_over_limit() => "DNS queries for outside names fail"
-            Because "{MAX_PENDING_QUERIES_PER_CLIENT} of one container or {MAX_PENDING_QUERIES} of all already wait \
-                for an answer"
-            Do "name a faster resolver in the key `dns`, and reload the daemon";
-        query_queue_overflow() => "DNS queries to gateways are dropped"
-            Because "the daemon does not keep up"
-            Do "let the clients cache the answers";
-        resolv_conf_unreadable(why) => "containers may not resolve outside names"
+            "DNS queries from {container} to its gateway exceed {GATEWAY_QUERY_RATE} per second and are being dropped"
+            Do "enable DNS caching in the container";
+        queries_over_limit() => "DNS queries for external names are failing"
+            Because "too many are pending (the limit is {MAX_PENDING_QUERIES_PER_CLIENT} per container and \
+                {MAX_PENDING_QUERIES} in total)"
+            Do "set the configuration key `dns` to a faster resolver and reload the daemon";
+        query_queue_overflow() => "DNS queries to gateways are being dropped"
+            Because "the daemon cannot keep up"
+            Do "enable DNS caching in the clients";
+        resolv_conf_unreadable(why) => "containers may fail to resolve external names"
             Because "this host's /etc/resolv.conf cannot be read"
             Aside "{why}"
-            Do "repair the file, or set the key `dns` and reload the daemon";
-        resolv_conf_unrestored[file](why) => "a detached container's resolv.conf is not restored"
+            Do "fix the file, or set the configuration key `dns` and reload the daemon";
+        resolv_conf_unrestored[file](why) => "a detached container's resolv.conf was not restored"
             Says "{why}"
             Do "edit or remove {file}";
-        resolver_unreachable[container](file) => "{container} finds no names"
-            Because "it has a network stack of its own, such as gVisor's, and asks 127.0.0.11"
-            Do "mount {file} on its /etc/resolv.conf"
-            Or "give Podman or CNI the option resolver=gateway";
-        resolvers_silent() unless address_missing => "containers cannot resolve outside names"
+        resolver_unreachable[container](file) => "{container} cannot resolve names"
+            Because "it uses its own network stack (such as gVisor), which cannot reach the resolver at 127.0.0.11"
+            Do "mount {file} as the container's /etc/resolv.conf"
+            Or "set resolver=gateway in Podman or CNI";
+        resolvers_silent() unless address_missing => "containers cannot resolve external names"
             Because "no upstream resolver answers"
-            Do "check this host's /etc/resolv.conf, or set the key `dns` and reload the daemon";
+            Do "check this host's /etc/resolv.conf, or set the configuration key `dns` and reload the daemon";
     }
     "encryption" {
         frames_without_session() unless address | silent | unreached | data_port | no_session =>
-            "frames of encrypted networks, or of hosts behind NAT, are dropped"
-            Because "there is no session with another host"
-            Do "`vxmesh status --all` names the host and the reason";
+            "frames for encrypted networks or hosts behind NAT are being dropped"
+            Because "there is no encrypted session with another host"
+            Do "run `vxmesh status --all` for details";
     }
     "endpoint" {
         interface_unopened[endpoint](why) => "endpoint {endpoint} has no network until its interface can be opened"
             Why "{why}";
-        interface_refuses[container]() => "frames for {container} are dropped"
-            Because "its interface takes none"
-            Do "set the interface up, or detach the container"
-            Do "restart a container of Docker"
+        interface_refuses[container]() => "frames for {container} are being dropped"
+            Because "its interface does not accept them"
+            Do "bring the interface up, or detach the container"
+            Do "if it is a Docker container, restart it"
             When "for a VM"
-            Do "see whether it is paused or lacks CPU time";
+            Do "check whether it is paused or CPU-starved";
         interface_unrestored[endpoint](why) after 2 s =>
-            "endpoint {endpoint} lacks addresses or routes since its interface was down"
+            "endpoint {endpoint} lost addresses or routes when its interface went down"
             Aside "{why}"
-            Do "attach the container again";
-        namespace_unseen[endpoint](why) => "the namespace of endpoint {endpoint} is out of sight"
+            Do "reattach the container";
+        namespace_unseen[endpoint](why) => "the namespace of endpoint {endpoint} is not visible"
             Says "endpoint {endpoint} is kept, but {why}";
         // A visit can come before an engine has given the interface its addresses.
         subnet_routes_missing[endpoint](why) after 2 s =>
-            "endpoint {endpoint} may not reach the other subnets of its network"
+            "endpoint {endpoint} may be unable to reach its network's other subnets"
             Why "{why}"
-            Do "see whether its interface is up and has its addresses";
+            Do "check that its interface is up and has its addresses";
         reply_routes_missing[endpoint](why) after 4 s unless subnet_routes_missing =>
-            "endpoint {endpoint} may answer the clients of its published ports by another interface"
+            "endpoint {endpoint} may reply to clients of its published ports through the wrong interface"
             Why "{why}"
-            Do "see whether its interface is up and has its addresses, and the kernel has policy routing";
+            Do "check that its interface is up and has its addresses, and that the kernel supports policy routing";
         namespace_unvisited[endpoint](why) after 2 s unless interface_unopened =>
             "the routes and interfaces of endpoint {endpoint} cannot be checked"
             Why "{why}";
-        /// DNS cannot be set up in the container.
         dns_missing[endpoint](why) => "DNS is not set up for endpoint {endpoint}"
             Why "{why}";
-        packets_without_rules[container]() unless rules_missing => "packets of {container} are dropped"
+        packets_without_rules[container]() unless rules_missing => "packets to and from {container} are being dropped"
             Because "its rules have not reached this host"
-            Do "see whether `vxmesh node ls` shows all hosts as up";
-        endpoint_orphaned[endpoint](network) => "endpoint {endpoint} has no network, since this host's state is older"
-            Do "attach its container to {network} again"
-            Or "remove it with `vxmesh detach {endpoint}`";
-        endpoint_cut_off[endpoint](why) => "endpoint {endpoint} has lost its network while this host was away"
+            Do "check that `vxmesh node ls` shows all hosts as up";
+        endpoint_orphaned[endpoint](network) =>
+            "endpoint {endpoint} has no network, because it is newer than this host's saved state"
+            Do "reattach its container to {network}"
+            Or "remove the endpoint with `vxmesh detach {endpoint}`";
+        endpoint_cut_off[endpoint](why) => "endpoint {endpoint} lost its network while this host was offline"
             Aside "{why}"
-            Do "attach the container again";
-        endpoint_id_taken[endpoint](node, id, holder) => "endpoint {endpoint} on node {node} is out of reach"
-            Because "it has the id {id} of an endpoint on node {holder}"
-            Do "attach its container anew"
-            When "if somebody has broken into the node"
-            Do "cut it off and remove it with `vxmesh node rm {node:#}`";
+            Do "reattach the container";
+        endpoint_id_taken[endpoint](node, id, holder) => "endpoint {endpoint} on host {node} is unreachable"
+            Because "an endpoint on host {holder} has the same id, {id}"
+            Do "reattach its container"
+            When "if the host was compromised"
+            Do "disconnect that host and run `vxmesh node rm {node:#}`";
         endpoint_namesakes[endpoint](other, network) =>
-            "endpoints {other} and {endpoint} of network {network} have the same name in DNS"
+            "endpoints {other} and {endpoint} on network {network} have the same DNS name"
             Because "DNS ignores case"
-            So "clients of one reach the other"
-            Do "attach one of them again with another name";
-        reattach_refused[endpoint](why) => "endpoint {endpoint} cannot come back to its container"
+            So "clients may reach the wrong one"
+            Do "reattach one of them under a different name";
+        reattach_refused[endpoint](why) => "endpoint {endpoint} cannot be reattached to its container"
             Why "{why}";
         reattach_without_rules[endpoint](why) =>
-            "endpoint {endpoint} lacks the rules that it had before version 0.2 ran here"
+            "endpoint {endpoint} lost its rules while this host ran vxmesh 0.2"
             Why "{why}";
     }
     "engine" {
         docker_away(failure) => "dockerd does not answer"
             Says "{failure}"
-            And "containers cannot start until it does"
+            And "containers cannot start until dockerd is back"
             Do "start dockerd";
-        /// dockerd answers with an error, for example because the swarm has no leader.
-        docker_refuses(failure) => "dockerd refuses the daemon's requests"
+        docker_refuses(failure) => "dockerd is refusing the vxmesh daemon's requests"
             Says "{failure}";
-        plugin_missing(plugin) => "Docker's Swarm has no plug-in {plugin} on this host"
+        plugin_missing(plugin) => "the Swarm plug-in {plugin} is missing on this host"
             Do "run `vxmesh install docker`";
-        plugin_socket_missing[path](why, remedy) => "Docker has no networks of vxmesh"
-            Why "the daemon cannot listen at {path}: {why}"
+        plugin_socket_missing[path](why, remedy) => "Docker cannot use vxmesh networks"
+            Why "the daemon cannot listen on {path}: {why}"
             Do "{remedy}";
-        context_socket_missing[path](why, remedy) => "Docker's context vxmesh does not work"
-            Why "the daemon cannot listen at {path}: {why}"
+        context_socket_missing[path](why, remedy) => "the vxmesh Docker context does not work"
+            Why "the daemon cannot listen on {path}: {why}"
             Do "{remedy}";
-        context_for_root_only[path](dockerd, why) => "only root can use Docker's context vxmesh"
-            Why "{path} cannot have the group of {dockerd}: {why}"
-            Do "the daemon needs CAP_CHOWN, which the vxmesh.service of this version gives it";
-        context_chmod_undone[path](group) => "vxmesh has undone a chmod that opened {path} to all users"
-            So "a container that relies on it cannot reach Docker"
-            Because "the socket is as powerful as root"
-            Do "run the container with `--group-add {group}`, and without the chmod";
+        context_for_root_only[path](dockerd, why) => "only root can use the vxmesh Docker context"
+            Why "cannot give {path} the same group as {dockerd}: {why}"
+            Do "give the daemon CAP_CHOWN, as this version's vxmesh.service does";
+        context_chmod_undone[path](group) => "vxmesh reverted a chmod that opened {path} to all users"
+            So "a container that relies on that chmod cannot reach Docker"
+            Because "the socket grants root access"
+            Do "run the container with `--group-add {group}` instead of using chmod";
         context_mount_dead[container]() =>
-            "container {container} has mounted an earlier socket of Docker's context vxmesh"
+            "container {container} mounts a stale socket for the vxmesh Docker context"
             And "that socket no longer answers"
             Do "run `docker restart {container}`";
         // Requests also fail while Swarm elects a leader.
         docker_job_fails[job](harm, why) after 3 s unless docker_away | docker_refuses | disk =>
-            "job {job} keeps failing"
+            "the {job} job keeps failing"
             So "{harm}"
             Why "{why}"
-            Do "see dockerd's log";
+            Do "check dockerd's log";
         docker_job_hangs[job](seconds, harm) unless docker_away | disk_hangs =>
-            "job {job} has not returned for {seconds} s"
+            "the {job} job has been stuck for {seconds} s"
             So "{harm}"
-            Do "see whether `docker ps` answers";
-        swarm_strangers(hosts) => "hosts of Docker's swarm are not in this cluster"
-            So "their containers are on no network of vxmesh: {hosts}"
-            Do "run there what `vxmesh install docker` prints here";
-        several_swarms(swarms) => "this cluster has hosts of several swarms"
+            Do "check whether `docker ps` responds";
+        swarm_strangers(hosts) => "some Swarm hosts are not in this cluster"
+            So "their containers cannot use vxmesh networks: {hosts}"
+            Do "run `vxmesh install docker` on this host, then run the printed commands on the other hosts";
+        several_swarms(swarms) => "this cluster has hosts from several swarms"
             So "their subnets, names and ports can clash"
             Why "{swarms}"
             Do "join all hosts to one swarm"
-            Or "run `vxmesh cluster leave` on the hosts of the others";
-        swarm_network_full[network](used, all) => "network {network} uses {used} of its {all} addresses"
-            And "Swarm leaves tasks without one in the state New"
-            Do "move services with `docker service update --network-add` to a network with a larger --subnet";
-        swarm_network_refused[network](why) => "network {network} of Docker carries no containers"
+            Or "run `vxmesh cluster leave` on the other swarms' hosts";
+        swarm_network_full[network](used, all) => "network {network} is using {used} of its {all} addresses"
+            And "tasks that cannot get an address stay in the New state"
+            Do "move services to a network with a larger --subnet, using `docker service update --network-add`";
+        swarm_network_refused[network](why) => "Docker network {network} cannot be used"
             Why "{why}";
-        swarm_subnet_taken[network](subnet, other) => "network {network} of Docker carries no containers"
-            Why "subnet {subnet} overlaps network {other}, which Swarm does not know"
-            Do "remove the containers of {other}, run `vxmesh network rm {other}`, and create it again"
+        swarm_subnet_taken[network](subnet, other) => "Docker network {network} cannot be used"
+            Why "subnet {subnet} overlaps network {other}, which is unknown to Swarm"
+            Do "remove the containers on {other}, run `vxmesh network rm {other}`, and recreate that network"
             Or "recreate {network} with a --subnet that `vxmesh network ls` does not list";
-        swarm_network_misnamed[network](why) => "network {network} of Docker has another name here"
+        swarm_network_misnamed[network](why) => "Docker network {network} has a different name in vxmesh"
             Why "{why}";
-        swarm_network_stays[network](why) => "network {network}, which Docker has removed, keeps its subnet"
+        swarm_network_stays[network](why) => "network {network} was removed from Docker but still occupies its subnet"
             Why "{why}";
-        /// The service is not balanced, has ports that stay closed, or has a wrong label.
-        swarm_service_fault[service](fault) => "service {service} of Docker does not work as declared"
-            Says "service {service} of Docker {fault}";
-        swarm_port_shared[service](other, port) => "services {service} and {other} of Docker both publish port {port}"
+        /// The service is not load-balanced, has closed ports, or has an invalid label.
+        swarm_service_fault[service](fault) => "Docker service {service} does not work as configured"
+            Says "Docker service {service} {fault}";
+        swarm_port_shared[service](other, port) => "Docker services {service} and {other} both publish port {port}"
             So "clients reach only one of them"
-            Do "give one of them another port, in the context vxmesh";
+            Do "change one service's port, using the vxmesh Docker context";
         swarm_service_stays[service](why) =>
-            "service {service}, which Docker has removed, keeps its ports and addresses"
+            "service {service} was removed from Docker but still occupies its ports and addresses"
             Why "{why}";
-        overlay_left_behind[network]() => "network {network} still has Docker's own overlay driver"
-            Because "it existed before its stack was deployed in the context vxmesh"
-            Do "give the network another `name:` in the stack's file, and deploy it again";
-        overlay_namesake[network]() => "network {network} of vxmesh has the name of one of Docker's overlay networks"
-            So "workers cannot start tasks on Docker's network"
-            Do "run `vxmesh network rm {network}`, and create it under another name";
+        overlay_left_behind[network]() => "network {network} still uses Docker's own overlay driver"
+            Because "it was created before its stack was deployed in the vxmesh Docker context"
+            Do "change the network's `name:` in the stack file and redeploy";
+        overlay_namesake[network]() => "vxmesh network {network} has the same name as a Docker overlay network"
+            So "Swarm workers cannot start tasks on the Docker network"
+            Do "run `vxmesh network rm {network}` and recreate it under another name";
         overlay_without_ip_vs[network](services) => "virtual IPs on network {network} do not answer"
-            Because "it has Docker's own overlay driver, and this kernel has no ip_vs"
-            Do "move {services} to a network of vxmesh with `docker service update --network-add NEW --network-rm \
+            Because "it uses Docker's own overlay driver, and this kernel has no ip_vs"
+            Do "move {services} to a vxmesh network with `docker service update --network-add NEW --network-rm \
                 {network}`";
         network_created_twice[network]() =>
-            "network {network} of this host's Docker is not the network {network} of other hosts"
-            Because "the two were created at the same moment"
-            Do "remove its containers here, and start them again";
+            "Docker network {network} on this host is separate from {network} on other hosts"
+            Because "the two networks were created at the same time"
+            Do "recreate the network's containers on this host";
         network_differs[network](difference, id, docker_id) =>
-            "network {network} of this host's Docker differs from the cluster's network {network}"
-            So "containers on one cannot reach those on the other"
+            "Docker network {network} on this host differs from the cluster's network {network}"
+            So "containers on one network cannot reach those on the other"
             Why "the cluster's network {difference}"
-            When "to change it"
+            When "to change the cluster's network"
             Do "run `docker compose down` on all hosts, then `vxmesh network rm {id}`, and start the containers again"
-            When "to keep it"
-            Do "remove the containers here, and run `docker network rm {docker_id}`";
-        network_named_as_swarms[network]() => "network {network} of this host's Docker stays unknown to other hosts"
-            Because "a network of Swarm has its name"
-            When "if that swarm has ended"
+            When "to keep the cluster's network"
+            Do "remove this host's containers and run `docker network rm {docker_id}`";
+        network_named_as_swarms[network]() => "Docker network {network} on this host is unknown to other hosts"
+            Because "a Swarm network has the same name"
+            When "if that swarm no longer exists"
             Do "wait a minute, or remove the old network's containers and run `vxmesh network rm {network}`";
         network_options_unknown[network](label) =>
-            "network {network} has neither encryption nor rules from its driver_opts"
-            Because "Podman's socket drops them"
-            When "if it needs any"
-            Do "remove it, and create it with `podman network create -d vxmesh --opt`"
-            When "if not"
+            "network {network} did not get encryption or rules from its driver_opts"
+            Because "the Podman API socket discards these options"
+            When "if the network needs them"
+            Do "recreate it with `podman network create -d vxmesh --opt`"
+            When "otherwise"
             Do "run `vxmesh network update {network} --label-rm {label}`";
-        network_label_wrong[network](why) => "a label is wrong on network {network}"
+        network_label_wrong[network](why) => "network {network} has an invalid label"
             Why "{why}";
         docker_user_missed[port](rule, command) => "port {port} is open despite the rule `{rule}`"
-            Because "Docker's chain DOCKER-USER does not apply to ports that vxmesh opens"
+            Because "the DOCKER-USER chain does not apply to ports that vxmesh opens"
             Do "run `{command}`";
-        docker_user_unchecked(why) => "Docker's chain DOCKER-USER cannot be read"
-            So "vxmesh may open a port that a rule there should close"
+        docker_user_unchecked(why) => "the DOCKER-USER chain cannot be read"
+            So "vxmesh may open a port that the chain should block"
             Why "{why}"
-            Do "make that command work";
+            Do "fix that error";
         container_stopped[container](why) => "container {container} is stopped, and vxmesh keeps trying to start it"
             Aside "{why}"
-            Do "mend the cause"
+            Do "fix the cause"
             Or "run `docker update --restart no {container}`";
         container_unplugged[container](network) after 20 s =>
-            "container {container} runs, but dockerd has taken it off network {network}"
-            Do "replace it, beginning with `docker rm --force {container}`";
-        container_undescribed[container](why) => "container {container} lacks its names, labels and rules"
+            "container {container} is running, but dockerd disconnected it from network {network}"
+            Do "run `docker rm --force {container}` and recreate it";
+        container_undescribed[container](why) => "container {container} is missing its names, labels and rules"
             Why "{why}";
-        labels_awaited[endpoint]() => "endpoint {endpoint} has no network until dockerd tells its container's labels"
-            Because "the labels may have rules"
-            Do "see whether `docker ps` answers";
+        labels_awaited[endpoint]() => "endpoint {endpoint} has no network until dockerd reports its container's labels"
+            Because "the labels may contain rules"
+            Do "check whether `docker ps` responds";
         labels_refused[container](why) => "container {container} has no network"
             Because "its labels cannot be applied"
             Why "{why}";
-        labels_unread[container]() => "container {container} runs without its labels, and any rules among them"
-            Do "see why `podman generate spec {container}` fails, and restart the container";
-        podman_labels_unchecked(why) => "the labels of Podman's containers cannot be checked"
-            So "a rule among them may not be in force"
+        labels_unread[container]() => "container {container} is running without its labels and the rules they define"
+            Do "find out why `podman generate spec {container}` fails, then restart the container";
+        podman_labels_unchecked(why) => "the labels of Podman containers cannot be checked"
+            So "their rules may not be enforced"
             Why "{why}"
-            When "under vxmesh.service"
+            When "if the daemon runs as vxmesh.service"
             Do "run `systemctl start podman.socket`"
             When "otherwise"
-            Do "make `podman ps` work for the daemon";
+            Do "make sure that the daemon can run `podman ps`";
         labels_too_many[container](key) => "container {container} has too many labels"
-            So "rules do not see {key}"
-            Do "give it fewer";
-        label_of_image[container](key) => "container {container} has the label {key} from its image"
-            And "an image's label cannot widen the network's rules or open the host"
-            Do "give the container a label of its own, or take this one out of the image";
+            So "rules cannot match the label {key}"
+            Do "remove some labels";
+        label_of_image[container](key) => "container {container} inherits the label {key} from its image"
+            And "image labels cannot loosen the network's rules or allow access to the host"
+            Do "set the label on the container, or remove it from the image";
         label_without_network[container](key) unless container_unplugged | endpoint_orphaned =>
-            "container {container} is on no network of vxmesh"
-            So "its label {key} does nothing"
-            Do "run it with --network";
-        /// A label that `policy rm` or `service rm` has undone is no problem.
+            "container {container} is not on a vxmesh network"
+            So "its label {key} has no effect"
+            Do "run the container with --network";
+        /// Not reported for labels overridden by `policy rm` or `service rm`.
         label_not_in_force[container](key, why) unless container_undescribed | labels_refused | labels_unread
-            | label_of_image => "container {container} has the label {key}, which is not in force"
+            | label_of_image => "container {container} has the label {key}, which is not in effect"
             Why "{why}";
         annotation_ignored[container](key) => "container {container} has the annotation {key}"
-            And "Podman passes it to no network"
-            Do "give it as a label that begins with \"vxmesh.\"";
-        label_of_podman[container](key) => "container {container} has the label {key}, which works with Podman only"
+            And "Podman does not pass annotations to network drivers"
+            Do "use a label starting with \"vxmesh.\" instead";
+        label_of_podman[container](key) => "container {container} has the label {key}, which only works with Podman"
             Do "use `docker service create`, or `vxmesh attach NETWORK --pid PID --service SERVICE`";
-        /// A program that embeds the daemon has reported it.
+        /// Reported by a program that embeds the daemon.
         engine_reported(sentence) => "{sentence}";
     }
     "job" {
-        job_fails[job](harm, why) after 3 s unless disk_full | disk_unwritable => "job {job} keeps failing"
+        job_fails[job](harm, why) after 3 s unless disk_full | disk_unwritable => "the {job} job keeps failing"
             So "{harm}"
             Why "{why}"
-            Do "mend that, or report it with `vxmesh report`";
+            Do "fix the error, or report it with `vxmesh report`";
         job_hangs[job](seconds, harm) unless disk_hangs | worker_stalled =>
-            "job {job} has not returned for {seconds} s"
+            "the {job} job has been stuck for {seconds} s"
             So "{harm}"
-            Do "see `dmesg`, and restart the daemon if it lasts";
+            Do "check `dmesg`, and restart the daemon if this persists";
     }
     "limit" {
-        /// The cluster's tables are nearly full.
         tables_nearly_full(warning) => "the cluster's tables are nearly full"
             Advises "{warning}";
-        entries_without_room() => "some networks, services or containers of other hosts are unknown here"
+        entries_without_room() => "this host is missing some networks, services or containers from other hosts"
             Because "the cluster's tables are full"
-            Do "remove unused ones"
-            Do "`vxmesh status --all` shows whose are refused";
-        broadcast_rate[container]() => "broadcast and multicast of {container} are dropped"
-            Because "they are above {CONTAINER_BROADCAST_RATE} frames a second, or {NETWORK_BROADCAST_RATE} for its \
-                whole network"
-            Do "send fewer, or use unicast";
+            Do "remove unused networks, services and containers"
+            Do "run `vxmesh status --all` to see the affected hosts";
+        broadcast_rate[container]() => "broadcast and multicast frames from {container} are being dropped"
+            Because "they exceed {CONTAINER_BROADCAST_RATE} per second, or {NETWORK_BROADCAST_RATE} for the whole \
+                network"
+            Do "send fewer of these frames, or use unicast";
         flow_rate[container]() =>
-            "new connections of {container} to services are dropped above {NEW_FLOW_RATE} a second"
-            Do "let it reuse its connections";
-        flow_table_full[container]() => "new connections of {container} to services are dropped"
-            Because "this host tracks {MAX_FLOWS} at most"
-            Do "`vxmesh top` shows who has so many";
-        flows_evicted() => "old connections to services are forgotten"
-            Because "this host tracks {MAX_FLOWS} at most"
-            Do "`vxmesh top` shows who has so many";
-        flow_without_port[container]() => "new connections of {container} are dropped"
+            "new connections from {container} to services exceed {NEW_FLOW_RATE} per second and are being dropped"
+            Do "reuse connections";
+        flow_table_full[container]() => "new connections from {container} to services are being dropped"
+            Because "this host can only track {MAX_FLOWS} connections"
+            Do "find the source with `vxmesh top`";
+        flows_evicted() => "old connections to services are being evicted"
+            Because "this host can only track {MAX_FLOWS} connections"
+            Do "find the source with `vxmesh top`";
+        flow_without_port[container]() => "new connections from {container} are being dropped"
             Because "no source port is free for their backend"
             Do "reuse connections, or add backends";
-        return_paths_full() => "new connections to this host's containers are refused"
-            Because "{MAX_RETURN_PATHS} from this host's programs, or through other hosts' published ports, are open \
-                or have ended within a minute"
+        return_paths_full() => "new connections to this host's containers are being refused"
+            Because "programs on this host and clients of other hosts' published ports share a limit of \
+                {MAX_RETURN_PATHS} connections, including those closed in the last minute"
             Do "reuse connections, or publish with mode=host";
-        policy_table_full[container]() => "new connections of {container} are refused"
-            Because "its policy needs a record of each, and there are {MAX_RECORDS_PER_CONTAINER} of one container or \
-                {MAX_RECORDS_PER_HOST} of this host at most"
-            Do "`vxmesh top` shows who has so many";
-        opened_addresses_evicted() => "some addresses of allowed names are closed before their time"
-            Because "{MAX_OPENED_ADDRESSES} are kept for one container at most, with {MAX_NAMES_PER_OPENED_ADDRESS} \
-                names each"
-            Do "allow their subnets by address";
-        fragments_lost[container]() => "IP fragments of {container} to a service or the outside are dropped"
-            Because "their first fragment is missing or long gone"
+        policy_table_full[container]() => "new connections for {container} are being refused"
+            Because "the firewall can only track {MAX_RECORDS_PER_CONTAINER} connections per container and \
+                {MAX_RECORDS_PER_HOST} per host"
+            Do "find the source with `vxmesh top`";
+        opened_addresses_evicted() => "some addresses allowed by name-based rules are expiring early"
+            Because "the limit is {MAX_OPENED_ADDRESSES} addresses per container and {MAX_NAMES_PER_OPENED_ADDRESS} \
+                names per address"
+            Do "allow the subnets instead of the names";
+        fragments_lost[container]() => "IP fragments from {container} to services or external hosts are being dropped"
+            Because "the first fragment is missing or has expired"
             Do "send datagrams that fit the MTU";
-        fdb_full() => "some hosts behind a foreign VTEP are out of reach"
-            Because "{MAX_FDB_ENTRIES} MACs or addresses of one VTEP are learned at most"
-            Do "split its network";
+        fdb_full() => "some hosts behind a foreign VTEP are unreachable"
+            Because "only {MAX_FDB_ENTRIES} MACs or addresses are learned per VTEP"
+            Do "split the network behind that VTEP";
         shared_addresses_full() =>
-            "some addresses of --allow-address are out of reach from other subnets and the outside"
-            Because "the holders of {MAX_SHARED_ADDRESSES} of them are known at most in one network"
-            Do "let fewer addresses move between containers, or split the network";
-        relay_rate() => "frames that this host relays between hosts behind NAT are dropped"
-            Because "they are above its --relay-limit"
-            Do "restart the daemon with a higher one"
-            Or "see `vxmesh node ls` on those hosts for why they have no direct path";
-        relay_full(limit) => "this host relays for hosts behind NAT, and refuses more than {limit}"
-            Do "add a public member, or raise LimitNOFILE of the daemon's unit if that is low";
+            "some --allow-address addresses are unreachable from other subnets and external hosts"
+            Because "only {MAX_SHARED_ADDRESSES} such addresses are tracked per network"
+            Do "use fewer floating addresses, or split the network";
+        relay_rate() => "this host is dropping relayed frames between hosts behind NAT"
+            Because "they exceed its --relay-limit"
+            Do "restart the daemon with a higher limit"
+            Or "run `vxmesh node ls` on those hosts to see why they have no direct path";
+        relay_full(limit) => "this host has reached its limit of {limit} as a relay"
+            Do "add a public member, or raise LimitNOFILE in the daemon's unit";
     }
     "metrics" {
         metrics_port_closed(address, why) => "Prometheus cannot read metrics at {address}"
             Why "{why}"
-            Do "free the port, or restart the daemon with another --metrics";
+            Do "free the port, or restart the daemon with a different --metrics address";
     }
     "network" {
         network_mtu_too_large[network](mtu, largest) =>
-            "network {network} has an MTU of {mtu}, but the underlay takes {largest} only"
-            Do "raise the underlay's, or create the network anew";
+            "network {network} has an MTU of {mtu}, but the underlay only allows {largest}"
+            Do "raise the underlay's MTU, or recreate the network";
         network_vni_taken[network](other, vni) => "networks {network} and {other} have the same VNI, {vni}"
-            So "nothing of {network} is carried"
+            So "all traffic on {network} is dropped"
             Do "remove one of them";
         network_namesakes[network](other) =>
-            "networks {other} and {network} have the same name in DNS, which ignores case"
-            Do "create one of them again with another name";
+            "networks {other} and {network} have the same DNS name, because DNS ignores case"
+            Do "recreate one of them under a different name";
         plaintext_caught[network](sent, accepted) => "plaintext was dropped on the encrypted network {network}"
-            Why "{sent} datagrams of it were about to leave as plaintext and {accepted} frames to arrive so"
-            Do "this is a fault of vxmesh: please report it";
+            Why "{sent} outgoing datagrams and {accepted} incoming frames were not encrypted"
+            Do "please report this vxmesh bug";
     }
     "node" {
-        /// The tests that find the cause have not ended.
-        silent_untested[node]() unless address_missing | address_taken => "node {node} does not answer"
-            And "its containers are out of reach";
-        silent_public[node](if_moved, port, command) => "node {node} does not answer"
-            And "its containers are out of reach"
-            Do "start its daemon{if_moved}, and open TCP and UDP {port}"
-            When "only if the host is lost for good"
+        /// The cause is still being diagnosed.
+        silent_untested[node]() unless address_missing | address_taken => "host {node} does not answer"
+            And "its containers are unreachable";
+        silent_public[node](if_moved, port, command) => "host {node} does not answer"
+            And "its containers are unreachable"
+            Do "start its daemon{if_moved}, and open TCP and UDP port {port}"
+            When "only if the host is permanently lost"
             Do "remove it with {command}";
-        silent_hidden[node](command) => "node {node} does not answer"
-            And "its containers are out of reach"
-            Do "start its daemon, and see that it reaches the public members"
-            When "only if the host is lost for good"
+        silent_hidden[node](command) => "host {node} does not answer"
+            And "its containers are unreachable"
+            Do "start its daemon, and check that it can reach the public members"
+            When "only if the host is permanently lost"
             Do "remove it with {command}";
         // This host may be offline itself, so no removal is advised yet.
-        silent_last_relay[node](port) => "node {node} does not answer"
-            And "its containers are out of reach"
-            Why "no public member does"
-            Do "see that this host is online, start the daemon there, and open TCP and UDP {port}"
-            Or "run `vxmesh cluster join --token - HOST` with its new address"
-            When "only if the host is lost for good"
+        silent_last_relay[node](port) => "host {node} does not answer"
+            And "its containers are unreachable"
+            Why "no public member answers"
+            Do "check that this host is online, start the other host's daemon, and open TCP and UDP port {port}"
+            Or "run `vxmesh cluster join --token - HOST` with that host's new address"
+            When "only if the host is permanently lost"
             Do "replace it with `vxmesh cluster invite HOST`";
         // Its silence says nothing about the host, so no removal is advised.
-        silent_without_relay[node]() => "node {node} does not answer"
-            And "its containers are out of reach"
-            Why "it is behind NAT, and no public member answers that could relay";
-        silent_at_same_address[node](other) => "node {node} does not answer"
-            And "its containers are out of reach"
-            Why "it advertises the address of {other}"
-            When "if both hosts run"
-            Do "restart their daemons with an --advertise that differs";
+        silent_without_relay[node]() => "host {node} does not answer"
+            And "its containers are unreachable"
+            Why "it is behind NAT, and no public member is available as a relay";
+        silent_at_same_address[node](other) => "host {node} does not answer"
+            And "its containers are unreachable"
+            Why "it advertises the same address as {other}"
+            When "if both hosts are running"
+            Do "restart their daemons with different --advertise addresses";
         silent_replaced[node](id, if_attached, command) =>
-            "node {node} ({id}) has lost its state, and is a new node at the same address"
-            Do "{if_attached}remove the old one with {command}";
-        unreached_refuses[node]() => "node {node} runs, but takes no part in the cluster"
-            And "its containers are out of reach"
-            Do "see `vxmesh status` there";
-        data_port_closed_to[node](port, host, if_silent, if_old) => "UDP {port} from {host} to {node} does not arrive"
+            "host {node} ({id}) lost its state and is now a new member at the same address"
+            Do "{if_attached}remove the old member with {command}";
+        unreached_refuses[node]() => "host {node} is running, but is not participating in the cluster"
+            And "its containers are unreachable"
+            Do "run `vxmesh status` on that host";
+        data_port_closed_to[node](port, host, if_silent, if_old) => "UDP traffic from {host} is not reaching port \
+            {port} on {node}"
             And "their containers cannot reach each other"
             Do "{if_silent}open the port in firewalls and security groups{if_old}";
         data_port_closed_from[node](port, host, if_silent, if_old) =>
-            "UDP {port} from {node} to {host} does not arrive"
+            "UDP traffic from {node} is not reaching port {port} on {host}"
             And "their containers cannot reach each other"
             Do "{if_silent}open the port in firewalls and security groups{if_old}";
-        path_narrow[node]() unless path_lossy => "large packets do not arrive at {node}"
-            And "containers use smaller ones"
-            Do "`vxmesh ping {node:#}` shows the size that passes, and what to repair";
-        path_lossy[node](percent) => "the path to {node} loses {percent} % of all round trips"
+        path_narrow[node]() unless path_lossy => "large packets are not reaching {node}"
+            And "containers are using smaller packets"
+            Do "run `vxmesh ping {node:#}` to see the size limit and how to fix it";
+        path_lossy[node](percent) => "the path to {node} has {percent} % round-trip packet loss"
             So "connections stall, and services prefer other backends"
-            Do "look for a bad cable or radio link, a full line, or a policer";
-        path_slow[node]() => "the path to {node} is slow, with round trips of seconds"
-            Do "look for a full line, or for a host without CPU time";
-        node_cannot_write[node]() => "node {node} cannot write to its disk"
-            So "it may lack new rules, and other hosts hear only of its backends' health"
-            Do "see `vxmesh status` there";
+            Do "look for a bad cable, weak Wi-Fi, a saturated link or a policer";
+        path_slow[node]() => "the path to {node} is slow: round trips take seconds"
+            Do "look for a saturated link or a CPU-starved host";
+        node_cannot_write[node]() => "host {node} cannot write to its disk"
+            So "it may miss new rules, and it sends no updates except backend health"
+            Do "run `vxmesh status` on that host";
         sync_unanswered[node](port) unless disk_full | disk_unwritable | disk_hangs | node_cannot_write | unreached
             | data_port_closed | relay_keeps | path_lossy =>
-            "node {node} answers, but its tables cannot be compared with this host's"
-            So "either may lack new rules and containers"
-            Do "see that TCP {port} passes between the two, as `vxmesh ping {node:#}` shows";
+            "host {node} answers, but cannot sync with this host"
+            So "either host may miss new rules and containers"
+            Do "check TCP port {port} between them with `vxmesh ping {node:#}`";
         sync_refused[node]() unless node_cannot_write | unreached =>
-            "node {node} answers, but refuses to compare its tables with this host's"
-            So "either may lack new rules and containers"
-            Do "see `vxmesh status` there";
+            "host {node} answers, but refuses to sync with this host"
+            So "either host may miss new rules and containers"
+            Do "run `vxmesh status` on that host";
         // A closed data port takes longer to find than a missing session.
-        no_session[node]() after 2 s => "there is no encrypted session with node {node}"
-            So "its containers on encrypted networks are out of reach"
-            Do "`vxmesh node inspect {node:#}` says why";
+        no_session[node]() after 2 s => "there is no encrypted session with host {node}"
+            So "its containers on encrypted networks are unreachable"
+            Do "run `vxmesh node inspect {node:#}` for details";
         // A relay that restarts, or has not heard of a new member yet, is no problem.
-        relay_keeps_no_connection[node](why, port) after 5 s => "node {node} keeps no connection of this host"
-            So "it cannot relay requests to it"
+        relay_keeps_no_connection[node](why, port) after 5 s => "this host cannot stay connected to its relay {node}"
+            So "requests cannot be relayed to this host"
             Aside "{why}"
-            Do "see that TCP {port} of {node} is open, and `vxmesh status` there";
+            Do "check that TCP port {port} is open on {node}, and run `vxmesh status` on that host";
         node_claims_address[node](address, holder) =>
-            "node {node} says that it has the address {address}, which is node {holder}'s"
-            So "containers on {node} are out of reach"
-            Do "give {node} an address of its own and restart its daemon with that for --advertise"
-            When "if somebody has broken into it"
-            Do "cut it off and remove it with `vxmesh node rm {node:#}`";
-        /// Only in `status --cluster`, unless another problem says that the node is out of reach.
-        node_unchecked[node](why) => "node {node} does not tell its problems"
+            "host {node} claims the address {address}, which belongs to host {holder}"
+            So "containers on {node} are unreachable"
+            Do "give {node} its own address and restart its daemon with a matching --advertise"
+            When "if the host was compromised"
+            Do "disconnect that host and run `vxmesh node rm {node:#}`";
+        /// Only in `status --cluster`, unless the host is already reported as unreachable.
+        node_unchecked[node](why) => "host {node} did not report its problems"
             Aside "{why}"
-            Do "test the path with `vxmesh ping {node:#}`, and run `vxmesh status` there";
-        node_namesakes[node](other) => "nodes {other} and {node} have names that differ only in case"
-            Do "restart the daemon of one of them with another --name";
+            Do "test the path with `vxmesh ping {node:#}`, and run `vxmesh status` on that host";
+        node_namesakes[node](other) => "the host names {other} and {node} differ only in case"
+            Do "restart either daemon with a different --name";
         node_too_old[node](release, level) =>
-            "node {node} runs vxmesh {release}, which cannot read the cluster's tables any more"
-            Do "install vxmesh {level} or later there";
+            "host {node} runs vxmesh {release}, which can no longer read the cluster's tables"
+            Do "install vxmesh {level} or later on that host";
     }
     "outside" {
-        edge_missing(why) => "containers cannot reach the outside"
+        edge_missing(why) => "containers cannot reach external hosts"
             Why "{why}";
-        edge_starting() unless edge_missing | egress_closed => "packets to the outside are dropped"
+        edge_starting() unless edge_missing | egress_closed => "egress packets are being dropped"
             Because "the edge process has not started yet"
-            Do "see the log";
-        edge_stopped(pid) => "connections between containers and the outside stand still"
+            Do "check the daemon's log";
+        edge_stopped(pid) => "containers' external connections are stalled"
             Because "the edge process is stopped"
-            Do "\"kill -CONT {pid}\" lets it go on";
-        edge_hangs(command) unless edge_stopped => "connections between containers and the outside stand still"
+            Do "resume it with \"kill -CONT {pid}\"";
+        edge_hangs(command) unless edge_stopped => "containers' external connections are stalled"
             Because "the edge process does not respond"
-            Do "see whether it is frozen or lacks CPU time"
-            Do "{command} resets them, and the daemon starts a new process";
-        edge_behind() unless edge_stopped | edge_hangs => "new connections to the outside are dropped"
-            Because "the edge process does not keep up"
-            Do "see whether vxmesh-edge lacks CPU time, and `vxmesh top` for who opens so many";
-        edge_outdated(version, harm, count, pid), quiet => "the edge process still runs vxmesh {version}{harm}"
-            Why "it is renewed when its {count} connections between containers and the outside have ended"
-            Do "\"kill {pid}\" ends them and renews it at once";
-        egress_closed(why) => "containers cannot reach the outside for now"
+            Do "check whether it is frozen or CPU-starved"
+            Do "as a last resort, {command} restarts the edge process and resets the connections";
+        edge_behind() unless edge_stopped | edge_hangs => "new egress connections are being dropped"
+            Because "the edge process cannot keep up"
+            Do "check whether vxmesh-edge is CPU-starved, and find the source with `vxmesh top`";
+        edge_outdated(version, harm, count, pid), quiet => "the edge process is still running vxmesh {version}{harm}"
+            Why "it will be replaced once its {count} external connections have closed"
+            Do "run \"kill {pid}\" to close the connections and replace the process now";
+        egress_closed(why) => "containers temporarily cannot reach external hosts"
             Why "{why}";
-        egress_quota[container]() => "container {container} has too many connections with the outside"
-            So "its new ones are dropped"
-            Do "see what it connects to";
+        egress_quota[container]() => "container {container} has too many external connections"
+            So "new ones are being dropped"
+            Do "check what the container is connecting to";
         edge_tcp_quota[user](limit) =>
-            "{user} has most of the {limit} connections with the outside that this host allows"
-            So "new ones are refused"
-            Do "more memory or open files (LimitNOFILE) allow more";
+            "{user} is using most of the {limit} external connections that this host allows"
+            So "new ones are being refused"
+            Do "add memory, or raise the open file limit (LimitNOFILE)";
         edge_udp_quota[user](limit) =>
-            "{user} has most of the {limit} UDP flows with the outside that memory allows"
-            So "the longest silent ones end early";
+            "{user} is using most of this host's {limit} external UDP flows (limited by memory)"
+            So "the longest-idle flows are being closed early";
         port_closed[port](why) => "published port {port} is closed on this host"
             Why "{why}";
         ports_closed[ports](why) => "published ports {ports} are closed on this host"
             Why "{why}";
         port_published_twice[port](why) => "published port {port} is closed"
             Why "{why}";
-        host_interface_missing(why) => "programs of this host cannot reach containers"
+        host_interface_missing(why) => "programs on this host cannot reach containers"
             Why "{why}";
-        host_routes_failed(why) => "programs of this host cannot reach all containers"
+        host_routes_failed(why) => "programs on this host cannot reach some containers"
             Why "{why}";
-        host_route_left_out[subnet](why) => "programs of this host cannot reach containers in {subnet}"
+        host_route_left_out[subnet](why) => "programs on this host cannot reach containers in {subnet}"
             Why "{why}";
-        ingress_short_of_ports() => "clients of published ports are refused"
-            Because "no source port is free for their address"
-            Do "let them reuse connections";
-        egress_short_of_ports() => "new connections to the outside fail"
+        ingress_short_of_ports() => "connections to published ports are being refused"
+            Because "no source port is free for the client's address"
+            Do "make the clients reuse connections";
+        egress_short_of_ports() => "new egress connections are failing"
             Because "this host has no free source port or address"
             Do "widen net.ipv4.ip_local_port_range, or reuse connections";
-        egress_short_of_privileged_ports() => "new connections to the servers of --allow-privileged-ports fail"
+        egress_short_of_privileged_ports() => "new connections to --allow-privileged-ports servers are failing"
             Because "this host has no free source port below 1024"
-            Do "see `vxmesh flows` for who opens so many";
-        edge_short_of_files() => "new connections with the outside fail"
+            Do "find the source with `vxmesh flows`";
+        edge_short_of_files() => "new external connections are failing"
             Because "the edge process cannot open more files"
-            Do "raise LimitNOFILE of the unit, or fs.file-max";
-        edge_short_of_memory() => "new connections with the outside fail"
+            Do "raise the unit's LimitNOFILE, or fs.file-max";
+        edge_short_of_memory() => "new external connections are failing"
             Because "the kernel has no memory for their sockets"
             Do "free memory, or raise net.ipv4.tcp_mem and fs.epoll.max_user_watches";
-        edge_receive_buffer_full() => "UDP to or from the outside is dropped"
-            Because "the edge process's receive buffer overflows"
-            Do "see whether vxmesh-edge lacks CPU time, or raise net.core.rmem_max for bursts";
-        edge_send_buffer_full() => "UDP to the outside is dropped"
-            Because "this host's link does not take it fast enough"
-            Do "`vxmesh top` shows who sends most"
+        edge_receive_buffer_full() => "external UDP traffic is being dropped"
+            Because "the edge process's receive buffer is overflowing"
+            Do "check whether vxmesh-edge is CPU-starved, or raise net.core.rmem_max for bursts";
+        edge_send_buffer_full() => "outgoing UDP traffic is being dropped"
+            Because "this host's link cannot keep up"
+            Do "find the source with `vxmesh top`"
             Do "raise net.core.wmem_max for bursts";
-        egress_firewalled() => "UDP to the outside is dropped by this host's firewall"
-            Do "check its output rules, and whether net.netfilter.nf_conntrack_max is reached";
-        edge_without_icmp() => "pings to the outside are dropped"
+        egress_firewalled() => "this host's firewall is dropping outgoing UDP traffic"
+            Do "check the firewall's output rules, and check whether the conntrack table is full \
+                (net.netfilter.nf_conntrack_max)";
+        edge_without_icmp() => "pings to external hosts are being dropped"
             Because "the edge process has no ICMP socket"
             Do "give the daemon CAP_NET_RAW, or set the sysctl net.ipv4.ping_group_range to \"0 2147483647\"";
     }
     "overload" {
-        underlay_full() => "over {CONGESTION_PERCENT} % of the frames to other hosts are dropped"
-            Because "the underlay's link is full"
-            Do "`vxmesh top` shows who sends most";
+        underlay_full() => "over {CONGESTION_PERCENT} % of the frames to other hosts are being dropped"
+            Because "the underlay link is saturated"
+            Do "find the source with `vxmesh top`";
         // Only root's sockets may exceed that sysctl.
         overload_by_hosts() unless worker_stalled =>
-            "over {CONGESTION_PERCENT} % of the frames from other hosts are dropped"
+            "over {CONGESTION_PERCENT} % of the frames from other hosts are being dropped"
             Because "this host cannot keep up"
             Do "give the daemon more CPU time, or restart it with more --workers"
-            Do "`vxmesh top` shows who sends most"
-            When "without root"
+            Do "find the source with `vxmesh top`"
+            When "if the daemon is not running as root"
             Do "raise net.core.rmem_max and restart the daemon";
         overload_by_endpoint[endpoint](sort) unless worker_stalled =>
-            "over {CONGESTION_PERCENT} % of the frames that {sort} {endpoint} sends are dropped"
+            "over {CONGESTION_PERCENT} % of the frames that {sort} {endpoint} sends are being dropped"
             Because "this host cannot keep up"
             Do "give the daemon more CPU time, or restart it with more --workers"
-            Do "`vxmesh top` shows who sends most";
-        overload_within(which) unless worker_stalled => "over {CONGESTION_PERCENT} % of the frames {which} are dropped"
+            Do "find the source with `vxmesh top`";
+        overload_within(which) unless worker_stalled => "over {CONGESTION_PERCENT} % of the frames {which} are being \
+            dropped"
             Because "this host cannot keep up"
             Do "give the daemon more CPU time, or restart it with more --workers"
-            Do "`vxmesh top` shows who sends most";
+            Do "find the source with `vxmesh top`";
     }
     "policy" {
-        rules_missing[subject]() => "rules of {subject} have not reached this host, or need a later vxmesh"
-            So "its containers here can begin and accept nothing"
-            Do "see `vxmesh node ls` for hosts that are down or newer";
-        rules_unknown(nodes) => "containers on {nodes} obey no rules"
-            Because "vxmesh is too old there"
-            Do "upgrade it";
+        rules_missing[subject]() => "the rules of {subject} have not reached this host, or need a newer vxmesh"
+            So "its containers on this host cannot open or accept connections"
+            Do "check `vxmesh node ls` for hosts that are down or run a newer version";
+        rules_unknown(nodes) => "rules are not enforced on {nodes}"
+            Because "the vxmesh version there is too old"
+            Do "upgrade vxmesh";
         bypass_by_network[container](ruled, open) =>
-            "container {container} can get around the rules that it has on network {ruled}, by network {open}"
-            Do "give it rules of its own with `vxmesh policy allow {container} TARGET` (`any`, if that is meant)"
-            Or "take it off {open}";
+            "container {container} can bypass its rules on network {ruled} through network {open}"
+            Do "give the container its own rules with `vxmesh policy allow {container} TARGET` (use `any` as TARGET if \
+                the access is intended)"
+            Or "disconnect it from {open}";
         bypass_by_interface[container](interface, limit, remedy) =>
-            "container {container} has another interface, {interface}, which its {limit} cannot cover"
+            "container {container} can bypass its {limit} through another interface, {interface}"
             Do "{remedy}";
         bypass_by_port[container](port, although) =>
-            "Podman without root opens port {port} of container {container} on this host {although}"
-            Do "run it without -p, or publish the port at 127.0.0.1";
+            "rootless Podman opens port {port} of {container} on this host {although}"
+            Do "run the container without -p, or publish the port on 127.0.0.1";
     }
     "service" {
-        services_idle[services](names, first) => "no endpoint of {names} takes traffic"
-            Do "`vxmesh service ps {first}` says why";
+        services_idle[services](names, first) => "no backend is ready for {names}"
+            Do "run `vxmesh service ps {first}` for details";
         prefer_local_unknown(nodes) => "prefer-local is ignored on {nodes}"
-            Because "vxmesh is too old there"
-            Do "upgrade it";
+            Because "the vxmesh version there is too old"
+            Do "upgrade vxmesh";
         port_opened_by_docker[service](ports, settings) =>
             "clients of {ports} bypass the {settings} of service {service}"
             Because "Docker opens that port itself"
-            When "on a manager"
+            When "on a Swarm manager"
             Do "run `vxmesh install docker --overlay` and `docker --context vxmesh service update {service}`";
-        service_namesakes[service](id, other) => "services {id} and {other} are both called {service}"
+        service_namesakes[service](id, other) => "services {id} and {other} are both named {service}"
             Do "remove one of them by its id";
         vip_taken[service](address, network, holder) => "virtual IP {address} of service {service} is taken"
             Says "virtual IP {address} of service {service} on network {network} is {holder}"
-            Do "remove one of the two";
+            Do "remove one of them";
     }
     "traffic" {
-        flows_incomplete[containers](names) => "`vxmesh flows` lacks connections of {names}"
-            Because "a container has {MAX_RECORDS_PER_CONTAINER} at most there, and a host {MAX_RECORDS_PER_HOST}"
-            And "they work all the same"
-            Do "`vxmesh top` shows who has so many";
-        flow_log_unwritable(path, why) => "connections cannot be written to {path}"
+        flows_incomplete[containers](names) => "`vxmesh flows` omits some connections for {names}"
+            Because "it records at most {MAX_RECORDS_PER_CONTAINER} per container and {MAX_RECORDS_PER_HOST} per host"
+            And "the omitted connections still work"
+            Do "find the source with `vxmesh top`";
+        flow_log_unwritable(path, why) => "the flow log cannot be written to {path}"
             Why "{why}"
-            Do "fix that, or restart the daemon with another --flow-log";
+            Do "fix the error, or restart the daemon with a different --flow-log path";
         flow_log_behind(path) unless flow_log_unwritable =>
-            "{path} lacks connections, which end faster than they can be written"
-            Do "`vxmesh top` shows whose they are";
+            "connections are closing faster than they can be logged to {path}"
+            Do "find the source with `vxmesh top`";
     }
     "underlay" {
-        send_refused() unless address_missing => "the kernel refuses to send datagrams to another host"
+        send_refused() unless address_missing => "the kernel is refusing to send datagrams to another host"
             Do "check this host's link, routes and outgoing firewall"
-            Do "`vxmesh ping HOST` tests a path";
-        unreached_other_interface[node](interface, address) => "node {node} does not answer"
-            Why "the route to it leaves by {interface}, while this host advertises {address}"
-            Do "restart this daemon with --advertise {interface}, and the others likewise";
-        unreached_other_family[node](address, own) => "node {node} advertises {address} and this host {own}"
-            And "the hosts of a cluster need addresses of one family"
-            Do "restart one of the two daemons with another --advertise";
+            Do "test the path with `vxmesh ping HOST`";
+        unreached_other_interface[node](interface, address) => "host {node} does not answer"
+            Why "the route to that host uses {interface}, but this host advertises {address}"
+            Do "restart this daemon with --advertise {interface}, and do the same on the other hosts";
+        unreached_other_family[node](address, own) => "host {node} advertises {address}, but this host advertises {own}"
+            And "all hosts must use the same address family"
+            Do "restart either daemon with a different --advertise";
         unreached_at_its_address[node](address, remedy) =>
-            "node {node} runs, but does not answer at its advertised address {address}"
+            "host {node} is running, but does not answer at its advertised address {address}"
             Do "{remedy}";
         unreached_at_own_address[node](address, remedy) =>
-            "node {node} cannot reach this host at its advertised address {address}"
+            "host {node} cannot reach this host at its advertised address {address}"
             Do "{remedy}";
-        /// The node sees this host at another address than the advertised one.
-        unreached_translated[node](finding) => "node {node} sees this host at another address than it advertises"
-            Advises "node {node} {finding}";
-        unreached_maybe_translated[node](address, remedy, port) => "node {node} answers by TCP but not by UDP"
-            Why "it has a public address while this host advertises the private {address}"
+        unreached_translated[node](finding) => "host {node} sees this host at an address other than the advertised one"
+            Advises "host {node} {finding}";
+        unreached_maybe_translated[node](address, remedy, port) => "host {node} answers over TCP but not over UDP"
+            Why "it has a public address, but this host advertises the private address {address}"
             When "if this host is behind NAT"
-            Do "{remedy} (--behind-nat needs 0.3 on all members)"
+            Do "{remedy} (--behind-nat needs vxmesh 0.3 on all members)"
             When "otherwise"
-            Do "open UDP {port} in both directions";
+            Do "open UDP port {port} in both directions";
         unreached_gossip_blocked[node](port, host) =>
-            "UDP {port} between {host} and {node} does not arrive, although TCP does"
-            So "the two cannot gossip"
+            "UDP port {port} is blocked between {host} and {node}, although TCP works"
+            So "the two hosts cannot exchange gossip messages"
             Do "open the port in both directions, in firewalls and security groups";
         unreached_link_blocked[node](port, host) =>
-            "UDP {port} between {host} and {node} does not pass, although TCP does"
-            And "frames of a host behind NAT need it"
-            Do "let UDP out at its router, and open UDP {port} at the public members";
-        unreached_not_parked[node]() => "node {node} runs behind NAT, but keeps no connection to a relay"
-            So "it takes no requests"
-            Do "see `vxmesh status` there";
-        unreached_other_data_port[node](port, own) => "node {node} has the data port {port} and this host {own}"
+            "UDP port {port} is blocked between {host} and {node}, although TCP works"
+            And "hosts behind NAT need that port for container traffic"
+            Do "allow outbound UDP on the NAT router, and open UDP port {port} on the public members";
+        unreached_not_parked[node]() => "host {node} is behind NAT and not connected to a relay"
+            So "it cannot receive requests"
+            Do "run `vxmesh status` on that host";
+        unreached_other_data_port[node](port, own) => "host {node} uses data port {port}, but this host uses {own}"
             So "their containers cannot reach each other"
             Do "restart all daemons with the same --data-port";
     }
     "worker" {
-        worker_stalled[worker](harm) => "worker {worker} stands still"
+        worker_stalled[worker](harm) => "worker {worker} is stalled"
             So "{harm}"
-            Do "restart the daemon unless systemd's watchdog does, and see `dmesg` if it happens again";
+            Do "restart the daemon if the systemd watchdog does not, and check `dmesg` if this happens again";
     }
 }

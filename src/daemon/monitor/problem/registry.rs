@@ -148,8 +148,8 @@ impl ProblemRegistry {
             if *position <= MAX_LISTED_PER_CODE || more == 1 {
                 listed.push(problem.into_details(age));
             } else if *position == MAX_LISTED_PER_CODE + 1 {
-                let advice = (Clause::Do, format_args!("the daemon's log names them"));
-                let (what, parts) = compose(format_args!("{more} more problems like the last one"), &[advice]);
+                let advice = (Clause::Do, format_args!("see the daemon's log for the full list"));
+                let (what, parts) = compose(format_args!("{more} more problems like the previous one"), &[advice]);
                 listed.push(ActiveProblem { code, object: None, what, parts }.into_details(age));
             }
         }

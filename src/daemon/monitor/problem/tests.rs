@@ -137,14 +137,14 @@ fn a_row_gives_one_line_and_its_parts() {
     let ActiveProblem { what, parts, .. } = codes::silent_public("b", "", 7946, "`vxmesh node rm b`");
     assert_eq!(
         what,
-        "node b does not answer, and its containers are out of reach: start its daemon, and open TCP and UDP 7946; \
-         only if the host is lost for good, remove it with `vxmesh node rm b`"
+        "host b does not answer, and its containers are unreachable: start its daemon, and open TCP and UDP port 7946; \
+         only if the host is permanently lost, remove it with `vxmesh node rm b`"
     );
-    assert_eq!(parts.summary, "node b does not answer");
+    assert_eq!(parts.summary, "host b does not answer");
     let lines = [
-        "Its containers are out of reach.",
-        "To do: start its daemon, and open TCP and UDP 7946",
-        "Only if the host is lost for good: remove it with `vxmesh node rm b`",
+        "Its containers are unreachable.",
+        "To do: start its daemon, and open TCP and UDP port 7946",
+        "Only if the host is permanently lost: remove it with `vxmesh node rm b`",
     ];
     assert_eq!(parts.lines(), lines);
 
@@ -187,9 +187,9 @@ fn a_problem_that_advises_a_setting_says_restart_or_reload() {
 fn the_reference_is_up_to_date() {
     let mut page = String::from(
         "<!-- Generated from src/daemon/monitor/problem/codes.rs by its tests. -->\n\n# All problems\n\n\
-         What [`vxmesh status`](problems.md) can say, by kind. `vxmesh status --all` shows the code of each problem, \
-         and the JSON has it as `code`. Names, numbers and causes in the examples vary. Later versions may change the \
-         sentences, and add or split codes; a problem's `kind` stays.\n",
+         These are the problems that [`vxmesh status`](problems.md) can report, grouped by kind. `vxmesh status --all` \
+         shows each problem's code, which is `code` in the JSON output. The names, numbers and causes are examples. \
+         Later versions may reword messages and add or split codes, but a problem's `kind` never changes.\n",
     );
     let mut kind = "";
     for (ActiveProblem { code, parts, .. }, note) in codes::all(&examples::value) {

@@ -76,45 +76,48 @@ impl Job {
 
 impl Job {
     // These decide about traffic, and wait for the data plane at most.
-    pub(in crate::daemon) const PATHS: Job = Job::new("paths", "services may use backends that are out of reach");
+    pub(in crate::daemon) const PATHS: Job = Job::new("paths", "services may use unreachable backends");
     pub(in crate::daemon) const WORKERS: Job = Job::new("workers", "a stalled worker goes unnoticed");
-    pub(in crate::daemon) const CLOCK: Job = Job::new("clock", "a clone of this machine may have its keys");
-    pub(in crate::daemon) const ABSENCE: Job = Job::new("absence", "hosts that are gone stay members");
-    pub(in crate::daemon) const RANGES: Job = Job::new("ranges", "hosts may lack addresses while others are away");
-    pub(in crate::daemon) const REJOIN: Job = Job::new("rejoin", "members with new addresses are not found by name")
-        .may_hang("it waits for DNS and for silent hosts, which `status` names");
-    pub(in crate::daemon) const SURVEY: Job = Job::new("survey", "this host joins no other cluster with its token")
-        .may_hang("it waits for DNS and for silent hosts");
-    pub(in crate::daemon) const PARKING: Job = Job::new("parking", "hosts behind NAT may get no requests");
+    pub(in crate::daemon) const CLOCK: Job = Job::new("clock", "a clone of this machine may share its keys");
+    pub(in crate::daemon) const ABSENCE: Job = Job::new("absence", "lost hosts are not removed");
+    pub(in crate::daemon) const RANGES: Job =
+        Job::new("ranges", "hosts may run out of addresses while others are offline");
+    pub(in crate::daemon) const REJOIN: Job =
+        Job::new("rejoin", "members whose address has changed cannot be found by name")
+            .may_hang("it waits for DNS and for silent hosts, which `status` names");
+    pub(in crate::daemon) const SURVEY: Job =
+        Job::new("survey", "this host cannot merge with another cluster that has the same token")
+            .may_hang("it waits for DNS and for silent hosts");
+    pub(in crate::daemon) const PARKING: Job = Job::new("parking", "hosts behind NAT may not receive requests");
 
     // These work in network namespaces.
-    pub(in crate::daemon) const ADDRESS: Job = Job::new("address", "a new address of this host goes unnoticed");
-    pub(in crate::daemon) const EDGE: Job = Job::new("edge", "egress and published ports do not follow changes");
+    pub(in crate::daemon) const ADDRESS: Job = Job::new("address", "changes to this host's address go unnoticed");
+    pub(in crate::daemon) const EDGE: Job = Job::new("edge", "egress and published ports are not updated");
     pub(in crate::daemon) const INTERFACES: Job = Job::new("interfaces", "some containers have no network");
-    pub(in crate::daemon) const ROUTES: Job = Job::new("routes", "containers' routes are not kept up").on_demand();
+    pub(in crate::daemon) const ROUTES: Job = Job::new("routes", "container routes are not updated").on_demand();
     pub(in crate::daemon) const DNS: Job = Job::new("dns", "some containers may have no DNS");
 
     // These write to the disk.
     pub(in crate::daemon) const STATE: Job = Job {
         waits_for: Dependency::Disk,
-        ..Job::new("state", "commands wait, and other hosts hear nothing new of this one").on_demand()
+        ..Job::new("state", "commands hang, and other hosts get no updates from this host").on_demand()
     };
     pub(in crate::daemon) const CHECKPOINT: Job =
-        Job::new("checkpoint", "a crash of the daemon would reset connections").every(Duration::from_secs(2));
+        Job::new("checkpoint", "a daemon crash would reset connections").every(Duration::from_secs(2));
     pub(in crate::daemon) const HOLDER: Job = Job::new("holder", "DNS lookups would fail during a restart");
-    pub(in crate::daemon) const RELEASE: Job = Job::new("release", "endpoints of ended containers stay");
+    pub(in crate::daemon) const RELEASE: Job = Job::new("release", "endpoints of exited containers are not released");
     pub(in crate::daemon) const REATTACH: Job =
         Job::new("reattach", "restarted containers do not get their endpoints or rules back").on_demand();
 
     // These only watch.
-    pub(in crate::daemon) const CONFIG: Job = Job::new("config", "changes of the configuration file go unnoticed")
+    pub(in crate::daemon) const CONFIG: Job = Job::new("config", "changes to the configuration file go unnoticed")
         .every(Duration::from_secs(2))
         .may_hang("it only feeds a note of `status`");
-    pub(in crate::daemon) const PROBLEMS: Job = Job::new("problems", "the log names no problems");
+    pub(in crate::daemon) const PROBLEMS: Job = Job::new("problems", "problems are not logged");
     pub(in crate::daemon) const DIAGNOSIS: Job =
-        Job::new("diagnosis", "`status` does not say why hosts are out of reach");
+        Job::new("diagnosis", "`status` cannot explain why hosts are unreachable");
     pub(in crate::daemon) const COUNTERS: Job = Job::new("counters", "dropped traffic goes unnoticed");
-    pub(in crate::daemon) const TAP_QUEUES: Job = Job::new("tap-queues", "full queues of containers go unnoticed");
+    pub(in crate::daemon) const TAP_QUEUES: Job = Job::new("tap-queues", "full container queues go unnoticed");
     pub(in crate::daemon) const OBSERVER: Job =
         Job::new("observer", "`top` and `flows` are out of date").every(Duration::from_secs(2));
 }

@@ -214,8 +214,8 @@ impl ClusterRuntime {
         let same_machine = stored_identity.update_machine_id();
         if !same_machine && is_unused(&entries) {
             tracing::info!(
-                "the data directory comes from another machine and has no networks: this host is a new node with a \
-                 new token"
+                "the data directory comes from another machine and has no networks: starting as a new host with a new \
+                 token"
             );
             return ClusterRuntime::start_unused(&entries, node, now);
         }
@@ -262,7 +262,9 @@ fn check_members_support_behind_nat(state: &ClusterState) -> Result<(), Error> {
         return Ok(());
     }
     state.check_level_for_hidden_host().map_err(|why| {
-        let hint = "this host hears of an upgrade while it runs without the option";
+        let hint =
+            "if those hosts are already upgraded, start this daemon once without --behind-nat so that it learns their \
+             versions";
         Error::invalid(format!("{why}; {hint}")).of_setup()
     })
 }

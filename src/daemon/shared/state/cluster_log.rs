@@ -49,7 +49,7 @@ impl ClusterLogEvent {
             ClusterLogEvent::Left { node } => tracing::info!(node, "node left"),
             ClusterLogEvent::Removed { node, by } => tracing::info!(node, by, "node removed"),
             ClusterLogEvent::Key { number, by } => tracing::info!(number, by, "new key for control traffic"),
-            ClusterLogEvent::Token { by } => tracing::info!(by, "new token to join"),
+            ClusterLogEvent::Token { by } => tracing::info!(by, "new join token"),
             ClusterLogEvent::Entries { node, changed } => tracing::debug!(node, "changed entries: {changed}"),
         }
     }

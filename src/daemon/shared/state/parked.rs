@@ -86,7 +86,7 @@ impl ParkedConnections {
         let others = load.parked.iter().filter(|(other, _)| *other != node).map(|(_, parked)| parked.len());
         match others.sum::<usize>() + PARKED_PER_START <= self.max_parked {
             true => Ok(()),
-            false => Err(load.refuse(format!("{} parked connections", self.max_parked))),
+            false => Err(load.refuse(format!("{} open connections", self.max_parked))),
         }
     }
 
@@ -143,7 +143,7 @@ impl ParkedConnections {
     pub(in crate::daemon) fn begin_passage(&self, caller: NodeId) -> Result<Passage, String> {
         let mut load = self.load();
         if load.passages.values().map(passages_of).sum::<usize>() >= self.max_passages {
-            return Err(load.refuse(format!("{} requests at a time", self.max_passages)));
+            return Err(load.refuse(format!("{} concurrent requests", self.max_passages)));
         }
 
         // The clone counts the new passage.
@@ -151,7 +151,7 @@ impl ParkedConnections {
         let counter = load.passages.entry(caller).or_default().clone();
         match passages_of(&counter) <= share {
             true => Ok(Passage { _counted: counter }),
-            false => Err(load.refuse(format!("{share} requests of one host at a time"))),
+            false => Err(load.refuse(format!("{share} concurrent requests per host"))),
         }
     }
 
@@ -237,17 +237,17 @@ mod tests {
         let relay = ParkedConnections::new(16);
         let _end = park(&relay, 1, 1, HOME).await;
         assert_eq!((relay.check_room(&node(1)), relay.problem()), (Ok(()), None));
-        assert!(relay.check_room(&node(2)).unwrap_err().contains("4 parked connections"));
-        assert!(relay.problem().unwrap().what.contains("4 parked connections"));
+        assert!(relay.check_room(&node(2)).unwrap_err().contains("4 open connections"));
+        assert!(relay.problem().unwrap().what.contains("4 open connections"));
     }
 
     #[test]
     fn one_caller_leaves_passages_for_the_others() {
         let relay = ParkedConnections::new(32);
         let mut passing: Vec<Passage> = [1, 1, 2].map(|n| relay.begin_passage(node(n)).unwrap()).into();
-        assert!(relay.begin_passage(node(1)).unwrap_err().contains("2 requests of one host"));
+        assert!(relay.begin_passage(node(1)).unwrap_err().contains("2 concurrent requests per host"));
         passing.push(relay.begin_passage(node(3)).unwrap());
-        assert!(relay.begin_passage(node(4)).unwrap_err().contains("4 requests at a time"));
+        assert!(relay.begin_passage(node(4)).unwrap_err().contains("4 concurrent requests"));
         passing.clear();
         assert!(relay.begin_passage(node(1)).is_ok());
     }

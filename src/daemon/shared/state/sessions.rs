@@ -56,7 +56,7 @@ impl LoggedSessions {
             match session {
                 Some(session) if handshakes != logged_handshakes => {
                     let cipher = session.suite.name();
-                    lines.push((*node, format!("handshake {handshakes} done, with {cipher}")));
+                    lines.push((*node, format!("handshake {handshakes} completed, using {cipher}")));
                 }
                 None if logged_handshakes > 0 => lines.push((*node, "encrypted session ended".to_owned())),
                 _ => {}
@@ -104,9 +104,9 @@ mod tests {
         assert_eq!(lines(0, None), [""; 0]);
         assert_eq!(lines(0, Some("silence")), ["no handshake: silence"]);
         assert_eq!(lines(0, Some("silence")), [""; 0]);
-        assert_eq!(lines(1, None), ["handshake 1 done, with AES-256-GCM"]);
+        assert_eq!(lines(1, None), ["handshake 1 completed, using AES-256-GCM"]);
         assert_eq!(lines(1, None), [""; 0]);
-        assert_eq!(lines(2, None), ["handshake 2 done, with AES-256-GCM"]);
+        assert_eq!(lines(2, None), ["handshake 2 completed, using AES-256-GCM"]);
         assert_eq!(lines(0, None), ["encrypted session ended"]);
     }
 }

@@ -174,7 +174,7 @@ pub(super) fn of_tap_queue(owner: &QueueOwner, lost: u64, passed: u64) -> Option
     let fault = match owner {
         QueueOwner::Container(name) => codes::overload_by_endpoint(name, "container"),
         QueueOwner::Vm(name) => codes::overload_by_endpoint(name, "VM"),
-        QueueOwner::Edge => codes::overload_within("from the outside"),
+        QueueOwner::Edge => codes::overload_within("from external hosts"),
         QueueOwner::Host => codes::overload_within("from this host's own processes"),
     };
     if is_overload(lost, passed) { Some(TrafficLoss { fault, threshold: Repeated }) } else { None }

@@ -11,17 +11,17 @@ pub(super) fn write(page: &mut MetricsPage, containers: &[(ContainerTraffic, u64
     let help = "Payload bytes that a container received.";
     page.counter("endpoint_received_bytes", help, samples(containers, |traffic, _| traffic.amounts.received_bytes));
 
-    let help = "Packets of connections that a container sent.";
+    let help = "Packets that a container sent on its connections.";
     page.counter("endpoint_sent_packets", help, samples(containers, |traffic, _| traffic.amounts.sent_packets));
-    let help = "Packets of connections that a container received.";
+    let help = "Packets that a container received on its connections.";
     page.counter("endpoint_received_packets", help, samples(containers, |traffic, _| traffic.amounts.received_packets));
 
-    let help = "A container's outgoing connections that were dropped, refused or unanswered.";
+    let help = "Outgoing connections from a container that were dropped, refused or unanswered.";
     page.counter("endpoint_connections_refused", help, samples(containers, |_, refused| refused));
-    let help = "Open connections of a container.";
+    let help = "Connections that a container has open.";
     page.gauges("endpoint_connections_open", help, samples(containers, |traffic, _| traffic.connections));
 
-    let help = "Endpoints of this host that are beyond the limit of --container-metrics.";
+    let help = "Endpoints on this host omitted because of the --container-metrics limit.";
     page.gauge("endpoints_without_metrics", help, endpoints.saturating_sub(containers.len()));
 }
 

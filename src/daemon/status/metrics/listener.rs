@@ -54,7 +54,7 @@ async fn answer(control: Arc<Control>, latest: Arc<MetricsCache>, request: Parts
             None => (StatusCode::INTERNAL_SERVER_ERROR, Bytes::new()),
         },
         (_, "/metrics") => (StatusCode::METHOD_NOT_ALLOWED, Bytes::from("try GET\n")),
-        _ => (StatusCode::NOT_FOUND, Bytes::from("there is only /metrics here\n")),
+        _ => (StatusCode::NOT_FOUND, Bytes::from("only /metrics is served here\n")),
     };
     tcp::response(status, super::CONTENT_TYPE, body)
 }

@@ -28,12 +28,12 @@ pub(in crate::daemon) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; cha
 
 /// Names and HELP texts of the control plane's counters.
 const CONTROL_PLANE_COUNTERS: &[(&str, &str)] = &[
-    ("endpoints_released", "Endpoints that were released because their container vanished."),
+    ("endpoints_released", "Endpoints that were released because their container no longer exists."),
     ("names_answered", "DNS queries that this host answered itself."),
     ("names_forwarded", "DNS queries that were forwarded to upstream resolvers."),
     ("names_unanswered_upstream", "DNS queries that no upstream resolver answered."),
     ("names_dropped", "DNS queries that were dropped."),
-    ("names_over_limit", "DNS queries that failed because too many waited for resolvers."),
+    ("names_over_limit", "DNS queries that failed because too many were waiting for upstream resolvers."),
     ("names_upstream_replies", "Replies from upstream resolvers, including errors."),
     ("names_upstream_silent", "DNS queries for external names that got no reply at all."),
 ];
@@ -96,7 +96,7 @@ impl Control {
         traffic(&mut page, &status);
 
         let waited: Duration = cpu_shortage::wait_by_worker(&self.dataplane).iter().sum();
-        let help = "Time for which the workers have waited for a core.";
+        let help = "Time that the workers spent waiting for a CPU.";
         page.counter("worker_cpu_wait_seconds", help, [("", waited.as_secs_f64())]);
         page.into_text()
     }
@@ -172,11 +172,11 @@ fn state(page: &mut MetricsPage, status: &api::Status) {
     let version = labels(&[("version", &status.version)]);
     page.gauges("build_info", "The daemon's version.", [(version, 1)]);
     page.gauge("uptime_seconds", "Time since the daemon started.", status.uptime);
-    page.gauge("networks", "Networks of the cluster.", status.networks);
-    page.gauge("services", "Services of the cluster.", status.services);
+    page.gauge("networks", "Networks in the cluster.", status.networks);
+    page.gauge("services", "Services in the cluster.", status.services);
     page.gauge("endpoints", "Endpoints on this host.", status.endpoints);
     page.gauge("remote_endpoints", "Endpoints on other hosts.", status.remote_endpoints);
-    page.gauge("nodes", "Members of the cluster, with this host.", status.cluster.nodes);
+    page.gauge("nodes", "Members of the cluster, including this host.", status.cluster.nodes);
     page.gauge("nodes_up", "Members of the cluster that are up.", status.cluster.up);
     problems(page, &status.problems);
 }
@@ -191,29 +191,29 @@ fn problems(page: &mut MetricsPage, problems: &[api::Problem]) {
     if samples.is_empty() {
         samples.insert(String::new(), 0);
     }
-    page.gauges("problems", "Problems that vxmesh status shows.", samples);
+    page.gauges("problems", "Problems reported by vxmesh status.", samples);
 }
 
 fn networks(page: &mut MetricsPage, networks: &[NetworkMetrics]) {
-    let help = "Packets that containers here sent on a network.";
+    let help = "Packets that local containers sent on a network.";
     page.counter("network_sent_packets", help, per_network(networks, |traffic| traffic.sent.packets));
-    let help = "Bytes of frames that containers here sent on a network.";
+    let help = "Bytes that local containers sent on a network.";
     page.counter("network_sent_bytes", help, per_network(networks, |traffic| traffic.sent.bytes));
-    let help = "Packets that containers here received on a network.";
+    let help = "Packets that local containers received on a network.";
     page.counter("network_received_packets", help, per_network(networks, |traffic| traffic.received.packets));
-    let help = "Bytes of frames that containers here received on a network.";
+    let help = "Bytes that local containers received on a network.";
     page.counter("network_received_bytes", help, per_network(networks, |traffic| traffic.received.bytes));
 
-    let help = "Addresses of a subnet that are in use in the cluster.";
+    let help = "Used addresses in a subnet, across the cluster.";
     page.gauges("network_addresses_used", help, per_subnet(networks, |capacity| capacity.used));
-    let help = "Addresses of a subnet that are free in the cluster.";
+    let help = "Free addresses in a subnet, across the cluster.";
     let free = per_subnet(networks, |capacity| capacity.total.saturating_sub(capacity.used));
     page.gauges("network_addresses_free", help, free);
 
-    let help = "Plaintext frames that others sent to an encrypted network. They were dropped.";
+    let help = "Incoming plaintext frames dropped on an encrypted network.";
     let refused = per_encrypted_network(networks, |encryption| encryption.clear_refused);
     page.counter("network_clear_frames_refused", help, refused);
-    let help = "Frames of an encrypted network that a bug in vxmesh left unencrypted. They were dropped.";
+    let help = "Frames dropped on an encrypted network because a vxmesh bug left them unencrypted.";
     let leaks = per_encrypted_network(networks, |encryption| encryption.clear_sent + encryption.clear_accepted);
     page.counter("network_clear_frames_stopped", help, leaks);
 }
@@ -255,26 +255,26 @@ fn peers(page: &mut MetricsPage, peers: &[PeerMetrics]) {
     // Only members of the cluster have `up`. One is excused if it is down but set to be often away, as a laptop is.
     let members = peers.iter().filter(|peer| peer.up.is_some());
     let excused = members.map(|peer| (peer.labels(), u8::from(peer.is_excused)));
-    page.gauges("peer_excused", "Whether another host is away and intermittent (1) or not (0).", excused);
+    page.gauges("peer_excused", "Whether another host is intermittent and currently offline (1) or not (0).", excused);
 
     let help = "Round-trip time of a probe on the VXLAN port to another host.";
     let round_trips = peers.iter().filter_map(|peer| Some((peer.labels(), peer.round_trip?.as_secs_f64())));
     page.gauges("peer_round_trip_seconds", help, round_trips);
 
-    let help = "Share of the probes on the VXLAN port to another host that are lost, there or back.";
+    let help = "Round-trip loss ratio of probes to another host's VXLAN port.";
     let losses = peers.iter().filter_map(|peer| Some((peer.labels(), f64::from(peer.loss_percent?) / 100.0)));
     page.gauges("peer_loss_ratio", help, losses);
 
-    let help = "Datagrams with frames that were sent to another host.";
+    let help = "Data datagrams sent to another host.";
     page.counter("peer_sent_packets", help, per_peer(peers, |traffic| traffic.sent.packets));
-    let help = "Bytes of datagrams with frames that were sent to another host.";
+    let help = "Bytes of data traffic sent to another host.";
     page.counter("peer_sent_bytes", help, per_peer(peers, |traffic| traffic.sent.bytes));
-    let help = "Datagrams with frames that came from another host.";
+    let help = "Data datagrams received from another host.";
     page.counter("peer_received_packets", help, per_peer(peers, |traffic| traffic.received.packets));
-    let help = "Bytes of datagrams with frames that came from another host.";
+    let help = "Bytes of data traffic received from another host.";
     page.counter("peer_received_bytes", help, per_peer(peers, |traffic| traffic.received.bytes));
 
-    let help = "Time of the last handshake with another host for encrypted networks, as Unix time.";
+    let help = "Unix time of the last encryption handshake with another host.";
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let handshakes =
         peers.iter().filter_map(|peer| Some((peer.labels(), now.saturating_sub(peer.since_handshake?).as_secs())));
@@ -289,15 +289,15 @@ fn services(page: &mut MetricsPage, services: &[api::Service], down: &BTreeSet<S
     let names = distinct(services.iter().map(|service| (service.id.clone(), service.name.clone())));
     let label_sets = names.iter().map(|name| labels(&[("service", name)]));
 
-    let help = "Endpoints of a service.";
+    let help = "Endpoints that belong to a service.";
     let backends = services.iter().map(|service| service.backends.len());
     page.gauges("service_backends", help, label_sets.clone().zip(backends));
 
-    let help = "Endpoints of a service that take new connections.";
+    let help = "Service endpoints that accept new connections.";
     let ready = services.iter().map(|service| service.ready);
     page.gauges("service_backends_ready", help, label_sets.clone().zip(ready));
 
-    let help = "Whether a service lacks a usable endpoint (1) or not (0). New services and jobs need none.";
+    let help = "Whether a service has no usable endpoint (1) or not (0). Jobs and new services report 0.";
     let are_down = services.iter().map(|service| u8::from(down.contains(&service.id)));
     page.gauges("service_down", help, label_sets.zip(are_down));
 }

@@ -22,7 +22,7 @@ const RATE_PREFIXES: [(&str, u64); 9] = [
 /// tc's units without a prefix, each with its bits.
 const RATE_UNITS: [(&str, u64); 3] = [("bit", 1), ("bit/s", 1), ("bps", 8)];
 
-/// Bits per second, of Ethernet frames. At least 1000.
+/// A rate in bits per second, including Ethernet headers. At least 1000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(try_from = "u64")]
@@ -41,7 +41,10 @@ impl BitRate {
         let in_bits = format!("{}bit", lower.strip_suffix("bps")?.replace(' ', ""));
         let rate: BitRate = text.parse().ok()?;
 
-        Some(format!("{:?} counts bytes, as in tc, and so means {rate}: for bits, write {in_bits}", text.trim()))
+        Some(format!(
+            "{:?} is in bytes per second (as in tc), which is {rate}: if you meant bits, write {in_bits}",
+            text.trim()
+        ))
     }
 }
 
@@ -51,7 +54,9 @@ impl TryFrom<u64> for BitRate {
     fn try_from(bits: u64) -> Result<BitRate, String> {
         match BIT_RATE_RANGE.contains(&bits) {
             true => Ok(BitRate(bits)),
-            false => Err(format!("{bits} bits a second is no usable rate: give 1kbit to 1000tbit, such as 50mbit")),
+            false => {
+                Err(format!("a rate of {bits} bits per second is out of range: use 1kbit to 1000tbit, such as 50mbit"))
+            }
         }
     }
 }
@@ -63,7 +68,7 @@ impl FromStr for BitRate {
     fn from_str(text: &str) -> Result<BitRate, String> {
         match parse_bits(&text.trim().to_ascii_lowercase()) {
             Some(bits) => BitRate::try_from(bits),
-            None => Err(format!("{text:?} is no rate: give a number with kbit, mbit or gbit, such as 50mbit")),
+            None => Err(format!("{text:?} is not a valid rate: use a number with kbit, mbit or gbit, such as 50mbit")),
         }
     }
 }
@@ -90,15 +95,15 @@ impl fmt::Display for BitRate {
     }
 }
 
-/// The limits of an endpoint's traffic. A direction without a rate has no limit.
+/// An endpoint's bandwidth limits. A direction without a rate is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Bandwidth {
-    /// Of what the container sends.
+    /// The limit on outgoing traffic.
     #[serde(default, rename = "out", skip_serializing_if = "Option::is_none")]
     pub egress: Option<BitRate>,
-    /// Of what the container receives.
+    /// The limit on incoming traffic.
     #[serde(default, rename = "in", skip_serializing_if = "Option::is_none")]
     pub ingress: Option<BitRate>,
 }
@@ -137,7 +142,8 @@ mod tests {
 
     #[test]
     fn only_a_rate_in_bytes_gets_a_warning() {
-        let warning = "\"18 Mbps\" counts bytes, as in tc, and so means 144mbit: for bits, write 18mbit";
+        let warning =
+            "\"18 Mbps\" is in bytes per second (as in tc), which is 144mbit: if you meant bits, write 18mbit";
         assert_eq!(BitRate::unit_warning("18 Mbps ").as_deref(), Some(warning));
         for quiet in ["18mbit", "18 Mbit/s", "18000", "bps", "off"] {
             assert_eq!(BitRate::unit_warning(quiet), None, "{quiet}");
@@ -158,10 +164,10 @@ mod tests {
             assert_eq!(bits(text), Ok(expected), "{text}");
         }
         for text in ["", "fast", "50m", "50MB", "-1mbit", "1.2.3mbit", "mbit", "1e9", "5äbit"] {
-            assert!(bits(text).unwrap_err().contains("is no rate"), "{text}");
+            assert!(bits(text).unwrap_err().contains("is not a valid rate"), "{text}");
         }
         for text in ["0", "50", "0mbit", "99999999999tbit"] {
-            assert!(bits(text).unwrap_err().contains("give 1kbit to"), "{text}");
+            assert!(bits(text).unwrap_err().contains("use 1kbit to"), "{text}");
         }
         assert!(serde_json::from_str::<Bandwidth>(r#"{"out":0}"#).is_err());
     }

@@ -13,7 +13,7 @@ pub enum Scheduler {
     #[default]
     #[serde(rename = "rr")]
     RoundRobin,
-    /// By the flow's hash. Every host chooses the same backend, and a change of backends moves few
+    /// Consistent hashing. Every host chooses the same backend, and changing the backends moves few
     /// flows (Eisenbud et al., NSDI 2016, section 3.4).
     Maglev,
     /// The backend with the fewest flows from this host, relative to its weight.

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
-    /// Opens the target, and closes all that no other rule opens.
+    /// Allows the target, and blocks everything that no other rule allows.
     Allow,
-    /// Closes the target, whatever other rules allow.
+    /// Blocks the target, even if another rule allows it.
     Deny,
 }
 

@@ -112,14 +112,17 @@ fn words(list: &str) -> impl Iterator<Item = &str> {
 fn check_allowlist(list: &str) -> Result<(), String> {
     // `$HOST:443` with an empty variable leaves `:443`.
     if let Some(word) = words(list).find(|word| matches!(split_ports(split_protocol(word).0), ("", Some(_)))) {
-        let why =
-            format!("its host is missing, as from an empty variable; for this port of all hosts, write any{word}");
+        let why = format!(
+            "the host is missing, perhaps because of an empty variable; to allow this port on all hosts, write \
+             any{word}"
+        );
         return Err(no_target(word, &why));
     }
 
     // A lone `*` among other words, as in `* .example.org` or a pasted list with bullets.
     if words(list).any(|word| word == "*") && words(list).nth(1).is_some() {
-        let why = "a * on its own opens everything; remove the bullet, or write *.example.org without a blank";
+        let why = "a * on its own allows everything; remove it if it is a list bullet, or write wildcards without a \
+            space, as in *.example.org";
         return Err(no_target(list, why));
     }
 
@@ -130,7 +133,7 @@ fn check_allowlist(list: &str) -> Result<(), String> {
             let rest = word.split_once("://").map(|(_, rest)| rest).unwrap_or_default();
             let has_path = rest.find(['/', '?', '#']).is_some_and(|at| rest[at..] != *"/");
             if has_path && !word.ends_with(QUOTES) && !next.contains("://") {
-                let why = "a comma may belong to the URL; leave the path out, since rules cannot see it";
+                let why = "the comma may be part of the URL; leave the path out, since rules cannot match paths";
                 return Err(no_target(run, why));
             }
         }
@@ -160,7 +163,7 @@ fn is_scheme(text: &str) -> bool {
 }
 
 fn no_target(text: &str, why: &str) -> String {
-    format!("{text:?} is no target: {why}")
+    format!("{text:?} is not a valid target: {why}")
 }
 
 /// A rule cannot see the path of a URL, so it opens the whole server.
@@ -173,7 +176,7 @@ fn url(scheme: &str, rest: &str) -> Result<Target, String> {
     let usual = URL_SCHEME_PORTS.iter().find(|(name, _)| scheme.rsplit('+').next() == Some(*name));
     ports.range = ports.range.or(usual.map(|(_, port)| (*port, *port)));
     if ports.range.is_none() && !matches!(scheme, "tcp" | "udp") {
-        return Err(format!("the port of {scheme}:// is not known; write HOST:PORT"));
+        return Err(format!("the default port for {scheme}:// is unknown; write HOST:PORT"));
     }
 
     Ok(Target { peer: peer(host)?, ports })
@@ -216,7 +219,9 @@ fn peer(text: &str) -> Result<Peer, String> {
     if let Some((key, value)) = text.split_once('=') {
         check_label(key, value)?;
         if text.len() > MAX_LABEL_TARGET_LEN || text.contains(|c: char| c == ',' || c.is_whitespace()) {
-            return Err(format!("a label in a rule has at most {MAX_LABEL_TARGET_LEN} bytes, and no blank or comma"));
+            return Err(format!(
+                "a label in a rule must be at most {MAX_LABEL_TARGET_LEN} bytes, with no spaces or commas"
+            ));
         }
         return Ok(Peer::Label(key.to_owned(), value.to_owned()));
     }
@@ -231,7 +236,7 @@ fn peer(text: &str) -> Result<Peer, String> {
     if let Some((name, subnet)) = text.split_once('@') {
         return match (peer(name), prefix(subnet)) {
             (Ok(domain), Some(subnet)) if domain.is_domain() => Ok(Peer::DomainIn(domain.into(), subnet)),
-            _ => Err("an @ stands between a domain and its subnet, as in registry.corp@10.0.5.0/24:443".into()),
+            _ => Err("an @ must separate a domain from its subnet, as in registry.corp@10.0.5.0/24:443".into()),
         };
     }
 
@@ -247,10 +252,12 @@ fn peer(text: &str) -> Result<Peer, String> {
 
     // What looks like an address or a subnet by now is a mistyped one.
     if !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b"./-".contains(&b)) {
-        return Err("write an address, a subnet such as 203.0.113.0/24, or any:PORT for a port of all hosts".into());
+        return Err("write an address, a subnet such as 203.0.113.0/24, or any:PORT for a port on all hosts".into());
     }
     if text.contains('/') {
-        return Err("after a slash stands a prefix length, tcp, udp, sctp or icmp; rules cannot see paths".into());
+        return Err(
+            "a slash must be followed by a prefix length, tcp, udp, sctp or icmp; rules cannot match paths".into()
+        );
     }
 
     // `*.example.org`, `example.org` or `db`.
@@ -282,13 +289,13 @@ fn domain(name: &str) -> Result<String, String> {
     if name.len() <= MAX_DOMAIN_LEN && name.split('.').all(is_domain_label) {
         Ok(name.to_owned())
     } else if name.contains('*') || name.starts_with('.') {
-        Err("a wildcard stands for whole levels at the beginning; write *.example.org".into())
+        Err("a wildcard can only replace whole labels at the start of a domain; write *.example.org".into())
     } else if !name.is_ascii() {
-        Err("write an international name as DNS has it, with xn--".into())
+        Err("write internationalized names in Punycode (xn--)".into())
     } else {
         Err(format!(
-            "a domain has at most {MAX_DOMAIN_LEN} bytes, and 1 to {MAX_DOMAIN_LABEL_LEN} letters, digits, \"-\" and \
-             \"_\" between its dots"
+            "a domain must be at most {MAX_DOMAIN_LEN} bytes, and each label must be 1 to {MAX_DOMAIN_LABEL_LEN} \
+             letters, digits, \"-\" or \"_\""
         ))
     }
 }
@@ -301,7 +308,7 @@ fn is_domain_label(label: &str) -> bool {
 /// The name of a container, a service or a network.
 fn local_name(name: &str) -> Result<String, String> {
     if name == "localhost" {
-        return Err("a container always reaches itself; for a port of its host, write host:PORT".into());
+        return Err("a container can always reach itself; for a port on its host, write host:PORT".into());
     }
     let is_valid = name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.len() <= MAX_DOMAIN_LABEL_LEN

@@ -52,6 +52,6 @@ pub(super) fn preset_targets(name: &str) -> Result<&'static [&'static str], Stri
     let preset = PRESETS.iter().find(|preset| preset.name.eq_ignore_ascii_case(name));
     preset.map(|preset| preset.targets).ok_or_else(|| {
         let names = PRESETS.map(|preset| preset.name).join(", ");
-        format!("{name:?} is no preset: write one of {names}, without a port")
+        format!("{name:?} is not a known preset: write one of {names}, without a port")
     })
 }

@@ -12,19 +12,19 @@ use super::target::{Peer, Target};
 use crate::core::id::Id;
 use crate::core::release::Release;
 
-/// Who begins the connections that a rule is about.
+/// Which side opens the connections that a rule applies to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Direction {
-    /// The subject begins them.
+    /// The subject connects to the target.
     #[default]
     Egress,
-    /// The target begins them, and the ports are the subject's.
+    /// The target connects to the subject's ports.
     Ingress,
 }
 
-/// A rule as people write it.
+/// A rule as written by a user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -32,10 +32,10 @@ pub enum Direction {
 pub struct RuleSpec {
     /// Whether the rule allows or denies.
     pub action: Action,
-    /// Egress if not given.
+    /// Defaults to egress.
     #[serde(default)]
     pub direction: Direction,
-    /// A target, such as `pypi.org`, `203.0.113.0/24:5432` or `team=video`. Several, between commas, make a rule each.
+    /// A target, such as `pypi.org`, `203.0.113.0/24:5432` or `team=video`. Comma-separated targets each become a rule.
     pub target: String,
     /// Whether the rule only reports what it would refuse.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -99,14 +99,16 @@ impl Rule {
         let target = &self.target;
         match (self.direction, self.action) {
             (Direction::Ingress, _) if target.peer.is_domain() => Err(format!(
-                "{target} is a domain, and a client does not come with one: name its address, or a container"
+                "{target} is a domain, and clients cannot be matched by domain: use the client's address or a \
+                 container name"
             )),
-            (Direction::Ingress, _) if target.peer == Peer::Host => {
-                Err(format!("{target} is the container's own host, whose programs always get in: leave the rule out"))
-            }
-            (_, Action::Deny) if matches!(target.peer, Peer::DomainIn(..)) => {
-                Err(format!("{target} is a domain in a subnet, which can only be allowed: deny one of the two"))
-            }
+            (Direction::Ingress, _) if target.peer == Peer::Host => Err(format!(
+                "{target} is the container's own host, which can always connect to the container: remove the rule"
+            )),
+            (_, Action::Deny) if matches!(target.peer, Peer::DomainIn(..)) => Err(format!(
+                "{target} combines a domain and a subnet, so it can only be allowed, not denied: deny either the \
+                 domain or the subnet"
+            )),
             _ => Ok(self),
         }
     }
@@ -149,7 +151,7 @@ impl FromStr for Rule {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Rule, String> {
-        let no_rule = || format!("{text:?} is no rule: write allow or deny, and a target");
+        let no_rule = || format!("{text:?} is not a valid rule: write allow or deny, followed by a target");
         let words: Vec<&str> = text.split(' ').collect();
         let (action, rest) = match words.as_slice() {
             ["allow", rest @ ..] => (Action::Allow, rest),

@@ -57,14 +57,14 @@ fn a_mistaken_target_is_named_with_its_cause() {
         ("*github.com", "*.example.org"),
         ("a.*.org", "*.example.org"),
         (".github.com", "*.example.org"),
-        ("a..org", "between its dots"),
+        ("a..org", "each label must be"),
         ("bücher.de", "xn--"),
         ("gopher://a.org", "HOST:PORT"),
-        ("localhost:80", "reaches itself"),
+        ("localhost:80", "can always reach itself"),
         ("=video", "KEY=VALUE"),
-        ("git@github.com:22", "a domain and its subnet"),
-        ("a.org@10.0.0.1@10.0.0.2", "a domain and its subnet"),
-        ("@10.0.0.0/8", "no preset"),
+        ("git@github.com:22", "a domain from its subnet"),
+        ("a.org@10.0.0.1@10.0.0.2", "a domain from its subnet"),
+        ("@10.0.0.0/8", "not a known preset"),
         ("@pip", "one of @apt, @crates, @github, @go, @npm, @pypi"),
         ("@github:22", "without a port"),
         ("@github,22", "any:PORT"),
@@ -74,8 +74,8 @@ fn a_mistaken_target_is_named_with_its_cause() {
         assert!(error.contains(cause) && !error.contains('\x1b'), "{typed}: {error}");
     }
     assert!("deny a.org@10.0.0.0/8".parse::<Rule>().unwrap_err().contains("can only be allowed"));
-    assert!("allow ingress host:self".parse::<Rule>().unwrap_err().contains("always get in"));
-    assert!("allow ingress *.x.org".parse::<Rule>().unwrap_err().contains("a client does not come with one"));
+    assert!("allow ingress host:self".parse::<Rule>().unwrap_err().contains("can always connect"));
+    assert!("allow ingress *.x.org".parse::<Rule>().unwrap_err().contains("clients cannot be matched by domain"));
 }
 
 #[test]

@@ -81,9 +81,11 @@ impl fmt::Display for RefusalCause {
         match self {
             RefusalCause::Denied(rule) => write!(f, "rule {rule} denies it"),
             RefusalCause::NotAllowed => f.write_str("no rule allows it"),
-            RefusalCause::ForeignResolver => f.write_str("other resolvers need a rule that names their port"),
-            RefusalCause::Pending => f.write_str("the rules have not arrived"),
-            RefusalCause::Unnamed => f.write_str("a rule denies a name, and this connection shows no other name"),
+            RefusalCause::ForeignResolver => f.write_str("other DNS resolvers need a rule that specifies their port"),
+            RefusalCause::Pending => f.write_str("the rules have not reached this host yet"),
+            RefusalCause::Unnamed => f.write_str(
+                "a rule denies a domain on this port, and vxmesh cannot tell which domain this connection is for",
+            ),
         }
     }
 }

@@ -26,28 +26,32 @@ impl HandshakeFailure {
         let vtep = home.ip();
         match self {
             HandshakeFailure::Cipher(theirs) => format!(
-                "{vtep} takes {} and this host takes {}, so there is no cipher that both take: run \
-                 the same version on both, and let both take {}",
+                "{vtep} supports {} and this host supports {}, so they have no cipher in common: run the same version \
+                 and enable {} on both hosts",
                 names(theirs),
                 names(ours),
                 CipherSuite::ChaCha20Poly1305.name()
             ),
             HandshakeFailure::UnknownKey(number) => format!(
-                "{vtep} uses key {number} of the cluster's ring, which this host does not have: \
-                 check that the two hosts reach each other's gossip port and belong to one cluster"
+                "{vtep} uses key {number} of the cluster's key ring, which this host does not have: check that the two \
+                 hosts can reach each other's gossip port and are in the same cluster"
             ),
-            HandshakeFailure::NoKey(number) => format!(
-                "this host does not have key {number} of the cluster's ring: check that it reaches \
-                 the gossip port of other members"
-            ),
+            HandshakeFailure::NoKey(number) => {
+                format!(
+                    "this host does not have key {number} of the cluster's key ring: check that this host can reach \
+                     the other members' gossip port"
+                )
+            }
             HandshakeFailure::Identity => format!(
-                "the host at {vtep} does not have the identity that the cluster knows for this \
-                 address: if it was set up anew, remove the old node"
+                "the host at {vtep} does not have the identity that the cluster expects: if it was reinstalled, remove \
+                 the old member"
             ),
-            HandshakeFailure::BadKey => format!(
-                "the public key of the host at {vtep} cannot be used: remove the node, and join it \
-                 again"
-            ),
+            HandshakeFailure::BadKey => {
+                format!(
+                    "the public key of the host at {vtep} cannot be used: remove that host from the cluster, then add \
+                     it again"
+                )
+            }
         }
     }
 }
@@ -55,8 +59,8 @@ impl HandshakeFailure {
 /// The sentence for a peer whose VTEP or key another member claims too.
 pub(super) fn contested(vtep: IpAddr) -> String {
     format!(
-        "another member claims the VTEP {vtep} or the key of this one, and nothing is sealed for \
-         either: remove the node that no longer exists"
+        "two members claim the same VTEP ({vtep}) or the same key, so no encrypted traffic is sent to either of them: \
+         remove the host that no longer exists"
     )
 }
 
@@ -64,8 +68,8 @@ pub(super) fn contested(vtep: IpAddr) -> String {
 pub(super) fn silent(to: SocketAddr, attempts: u32) -> String {
     let times = if attempts == 1 { "a handshake".to_owned() } else { format!("{attempts} handshakes") };
     format!(
-        "{to} has not answered {times}: check that vxmesh runs there, and that UDP port {} is open \
-         in both directions",
+        "{to} has not answered {times}: check that vxmesh is running there, and that UDP port {} is open in both \
+         directions",
         to.port()
     )
 }
@@ -73,16 +77,16 @@ pub(super) fn silent(to: SocketAddr, attempts: u32) -> String {
 /// The sentence for a hidden peer that does not answer. `port` is the data port.
 pub(super) fn hidden_silent(port: u16) -> String {
     format!(
-        "the host is behind NAT, and does not answer: check that vxmesh runs there, and that its network lets UDP out \
-         to port {port}"
+        "the host is behind NAT and does not answer: check that vxmesh is running there, and that its network allows \
+         outbound UDP to port {port}"
     )
 }
 
 /// The sentence for a hidden peer of a hidden host that has no relay.
 pub(super) fn no_relay(port: u16) -> String {
     format!(
-        "both hosts are behind NAT, and no public member answers to relay between them: check that one is up, and that \
-         this network lets UDP out to port {port}"
+        "both hosts are behind NAT, and no public member is available to relay between them: check that a public \
+         member is up, and that this host's network allows outbound UDP to port {port}"
     )
 }
 
@@ -93,5 +97,5 @@ pub(super) fn beginning(to: SocketAddr) -> String {
 
 fn names(suites: &[CipherSuite]) -> String {
     let names: Vec<&str> = suites.iter().map(|suite| suite.name()).collect();
-    if names.is_empty() { "none that this host knows".to_owned() } else { names.join(" and ") }
+    if names.is_empty() { "no cipher known to this host".to_owned() } else { names.join(" and ") }
 }

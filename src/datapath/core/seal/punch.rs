@@ -49,13 +49,13 @@ impl RelayReason {
     /// A clause for people.
     pub fn explain(self) -> &'static str {
         match self {
-            RelayReason::Idle => "there has been no traffic yet that needs a direct path",
-            RelayReason::Punching => "a direct path is being tried",
+            RelayReason::Idle => "no traffic has needed a direct path yet",
+            RelayReason::Punching => "trying to establish a direct path",
             RelayReason::NoAnswer => "hole punching got no answer: a symmetric NAT or a firewall is in the way",
-            RelayReason::SymmetricHere => "this host's NAT takes another port for each peer (symmetric NAT)",
-            RelayReason::SymmetricThere => "the other host's NAT takes another port for each peer (symmetric NAT)",
-            RelayReason::FellSilent => "the direct path has stopped answering",
-            RelayReason::Lossy => "the direct path has lost many packets",
+            RelayReason::SymmetricHere => "this host's NAT uses a different port for each peer (symmetric NAT)",
+            RelayReason::SymmetricThere => "the other host's NAT uses a different port for each peer (symmetric NAT)",
+            RelayReason::FellSilent => "the direct path stopped responding",
+            RelayReason::Lossy => "the direct path lost too many packets",
         }
     }
 }

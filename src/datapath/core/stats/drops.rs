@@ -43,65 +43,65 @@ reasons! {
     GuardMac = "guard-mac",
     /// A source IP address that is not the endpoint's.
     GuardIp = "guard-ip",
-    /// An ARP packet that claims an address of another endpoint.
+    /// An ARP packet that claims another endpoint's address.
     GuardArp = "guard-arp",
-    /// A neighbor advertisement or solicitation that claims an address of another endpoint.
+    /// A neighbor advertisement or solicitation that claims another endpoint's address.
     GuardNd = "guard-nd",
     /// A router advertisement or redirect from a container (RA guard).
     GuardRa = "guard-ra",
     /// A frame from a TAP whose endpoint is already gone.
     NoEndpoint = "no-endpoint",
-    /// An ARP request or neighbor solicitation for an address that no endpoint has.
+    /// An ARP request or neighbor solicitation for an unassigned address.
     UnknownNeighbour = "unknown-neighbour",
-    /// A unicast frame to a MAC that no endpoint has.
+    /// A unicast frame to an unknown MAC address.
     UnknownUnicast = "unknown-unicast",
     /// Broadcast or multicast on a network without `--opt multicast`.
     Multicast = "multicast",
-    /// Broadcast or multicast over the container's rate limit, or over its network's.
+    /// Broadcast or multicast traffic that exceeds the container's or the network's rate limit.
     MulticastRate = "multicast-rate",
     /// TTL or hop limit exceeded at the gateway; answered by ICMP.
     TimeExceeded = "time-exceeded",
     /// A destination outside the network's subnets; answered by ICMP.
     NoRoute = "no-route",
-    /// A routed packet to an address of the network that no endpoint has; answered by ICMP.
+    /// A packet routed to an unassigned address in the network; answered by ICMP.
     HostUnreachable = "host-unreachable",
-    /// A packet other than a ping to the gateway's own address; answered by ICMP.
+    /// A non-ping packet to the gateway's own address; answered by ICMP.
     GatewayClosed = "gateway-closed",
-    /// DNS queries to the gateway over the container's rate limit.
+    /// DNS queries to the gateway that exceed the container's rate limit.
     QuestionRate = "question-rate",
     /// An egress packet to a denied destination; answered by ICMP. See `daemon --allow-egress`.
     Egress = "egress",
-    /// An egress packet just after the daemon's start, before the edge process is ready.
+    /// An egress packet at daemon startup, before the edge process is ready.
     NoEdge = "no-edge",
     /// A new egress connection from a container that has reached its connection quota.
     EdgeFull = "edge-full",
-    /// TCP data for a peer outside that has stopped acknowledging. The container retransmits, or times out.
+    /// TCP data for an external peer that has stopped acknowledging. The container retransmits or times out.
     PeerSilent = "peer-silent",
-    /// A packet that this host has forwarded to `vxmesh0`, which only accepts traffic of the host's own processes.
+    /// A packet that this host forwarded to `vxmesh0`, which only accepts traffic from the host's own processes.
     HostForwarded = "host-forwarded",
     /// A packet larger than the path MTU; answered by ICMP.
     TooBig = "too-big",
     /// A frame from one member of `vxmesh-ingress` to another; that network carries published ports only.
     Isolated = "isolated",
-    /// A packet from or to a container above its bandwidth limit. TCP slows down by this.
+    /// A packet that exceeds a container's bandwidth limit. This makes TCP slow down.
     RateLimit = "rate-limit",
-    /// A packet to a container of Docker whose labels, which may have rules, are not known yet or are wrong.
+    /// A packet to a Docker container whose labels, which may contain rules, are invalid or not yet known.
     LabelsPending = "labels-pending",
     // From or to a container with rules.
     /// A packet that the container's policy refuses; answered by a reset or ICMP. See `vxmesh policy ls`.
     Policy = "policy",
-    /// A packet of a container whose rules have not reached this host yet.
+    /// A packet to or from a container whose rules have not reached this host yet.
     PolicyPending = "policy-pending",
-    /// A new connection of a container with rules, while the table of connections is full; answered by a reset or ICMP.
+    /// A new connection for a container with rules, while the connection table is full; answered by a reset or ICMP.
     PolicyFull = "policy-full",
     // To a virtual IP.
-    /// A packet from or to port 0 at a virtual IP.
+    /// A packet to a virtual IP with source or destination port 0.
     PortZero = "port-zero",
-    /// A TCP segment to a virtual IP or to the outside that matches no tracked connection; answered by a reset.
+    /// A TCP segment to a virtual IP or external host that matches no tracked connection; answered by a reset.
     NoFlow = "no-flow",
     /// A packet to a virtual IP without a usable backend; answered by a reset or ICMP.
     NoBackend = "no-backend",
-    /// A packet of a connection whose backend is gone; TCP is answered by a reset.
+    /// A packet on a connection whose backend is gone; TCP gets a reset.
     BackendGone = "backend-gone",
     /// A packet to a virtual IP that is neither TCP, UDP, SCTP nor ICMP; answered by ICMP.
     VipTransport = "vip-transport",
@@ -115,43 +115,43 @@ reasons! {
     PortInUse = "port-in-use",
     /// A new flow from a container that has reached its quota while the conntrack table is full.
     FlowTableFull = "flow-table-full",
-    /// A new flow through a virtual IP over the container's rate limit.
+    /// A new flow to a virtual IP that exceeds the container's rate limit.
     FlowRate = "flow-rate",
     // From the underlay.
-    /// A frame above its sender's fair share, while this host cannot keep up.
+    /// A frame that exceeds its sender's fair share while this host is overloaded.
     Overload = "overload",
     /// A datagram on the VXLAN port that is shorter than the 8-byte VXLAN header.
     VxlanTruncated = "vxlan-truncated",
     /// A VXLAN header without the I flag.
     VxlanFlags = "vxlan-flags",
-    /// A VNI that no network on this host has.
+    /// A VXLAN packet with an unknown VNI.
     UnknownVni = "unknown-vni",
-    /// VXLAN from an address that is not a VTEP of the network.
+    /// A VXLAN packet from an address that is not one of the network's VTEPs.
     Stranger = "stranger",
-    /// VXLAN that claims to come from this host's own VTEP.
+    /// A VXLAN packet that claims to come from this host's own VTEP.
     OwnAddress = "own-address",
     /// A malformed inner frame in a VXLAN packet.
     InnerMalformed = "inner-malformed",
-    /// A source MAC that no endpoint at the sending VTEP has.
+    /// A source MAC that matches no endpoint behind the sending VTEP.
     SpoofedMac = "spoofed-mac",
-    /// A source IP address that no endpoint at the sending VTEP has, or not with that MAC.
+    /// A source IP and MAC pair that matches no endpoint behind the sending VTEP.
     SpoofedIp = "spoofed-ip",
-    /// A unicast frame from a VTEP for a MAC that has no endpoint here.
+    /// A unicast frame from a VTEP to a MAC that is not on this host.
     NotHere = "not-here",
     /// Only up to version 0.5: an ECN congestion mark (CE) on the outer header of a packet that is not ECN-capable.
     Congestion = "congestion",
-    /// Probes of `network verify` over their rate limit.
+    /// `network verify` probes that exceed their rate limit.
     VerifyRate = "verify-rate",
     // Sealed datagrams and handshakes.
-    /// A plaintext frame of an encrypted network, or from or to a host behind NAT.
+    /// A plaintext frame on an encrypted network, or from or to a host behind NAT.
     ClearOnEncrypted = "clear-on-encrypted",
-    /// An encrypted frame of a network that is not encrypted.
+    /// An encrypted frame on an unencrypted network.
     SealedOnPlain = "sealed-on-plain",
-    /// A datagram whose type or length fits neither VXLAN, nor an encrypted frame, nor a handshake.
+    /// A datagram whose type or length does not match VXLAN, an encrypted frame or a handshake.
     SealedMalformed = "sealed-malformed",
-    /// An encrypted datagram for a session that this host does not have, or no longer has.
+    /// An encrypted datagram for an unknown or discarded session.
     SealedUnknownKey = "sealed-unknown-key",
-    /// An encrypted datagram in a lane that does not exist.
+    /// An encrypted datagram with an invalid lane number (a lane is a per-shard key).
     SealedLane = "sealed-lane",
     /// An encrypted datagram that fails authentication: wrong key, or modified in transit.
     SealedForged = "sealed-forged",
@@ -165,14 +165,14 @@ reasons! {
     HandshakeStranger = "handshake-stranger",
     /// A replayed handshake, or a response that matches no pending initiation.
     HandshakeReplay = "handshake-replay",
-    /// A handshake over this host's rate limit; the sender can get a cookie to prove its address.
+    /// A handshake that exceeds this host's rate limit; the sender can get a cookie to prove its address.
     HandshakeFlood = "handshake-flood",
     /// A handshake between hosts that have no cipher in common.
     HandshakeCipher = "handshake-cipher",
     // On transmit.
-    /// A frame of an encrypted network, or from or to a host behind NAT, for a host with which there is no session.
+    /// A frame that needs an encrypted session (for an encrypted network or a host behind NAT), but has none.
     NoSession = "no-session",
-    /// A frame of an encrypted network that was about to be sent as plaintext.
+    /// A frame on an encrypted network that was about to be sent as plaintext.
     ClearLeaving = "clear-leaving",
     /// The underlay socket's send buffer was full.
     UnderlayFull = "underlay-full",
@@ -183,11 +183,11 @@ reasons! {
     /// The kernel refused a write to a TAP (the interface is down or gone).
     TapRefused = "tap-refused",
     // Between hosts behind NAT.
-    /// A datagram to relay for which this host has no receiver behind NAT, or one from a host that is no relay.
+    /// A datagram to be relayed to an unknown host, or one relayed by a host that is not a relay.
     RelayRefused = "relay-refused",
-    /// A datagram between two hosts behind NAT above what this host relays. See `daemon --relay-limit`.
+    /// A datagram between two hosts behind NAT that exceeds this host's relay limit. See `daemon --relay-limit`.
     RelayLimit = "relay-limit",
     // Before a full uplink.
-    /// A frame of a sender above its share of a full uplink. TCP slows down for it.
+    /// A frame that exceeds its sender's share of a saturated uplink. This makes TCP slow down.
     UplinkFull = "uplink-full",
 }

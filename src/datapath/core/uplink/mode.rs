@@ -32,7 +32,7 @@ impl FromStr for UplinkMode {
         match text.trim().to_ascii_lowercase().as_str() {
             "off" => Ok(UplinkMode::Off),
             "auto" => Ok(UplinkMode::Auto),
-            _ => text.parse().map(UplinkMode::Rate).map_err(|why| format!("{why}, or auto, or off")),
+            _ => text.parse().map(UplinkMode::Rate).map_err(|why| format!("{why}; auto and off are also valid")),
         }
     }
 }
@@ -57,7 +57,7 @@ mod tests {
             assert_eq!(text.parse::<UplinkMode>().unwrap().to_string(), shown);
         }
         for wrong in ["on", "", "0"] {
-            assert!(wrong.parse::<UplinkMode>().unwrap_err().ends_with("such as 50mbit, or auto, or off"));
+            assert!(wrong.parse::<UplinkMode>().unwrap_err().ends_with("such as 50mbit; auto and off are also valid"));
         }
     }
 }

@@ -24,10 +24,12 @@ const MAX_READ_ATTEMPTS: usize = 3;
 
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
 
-const NO_DAEMON: &str = "vxmesh does not run on this host, or does not answer, and this call needs it: start its \
-    daemon with \"systemctl restart vxmesh\"";
-const DAEMON_HAS_ENDED: &str = "vxmesh's daemon has ended during this call: repeat it unless it has taken effect";
-const NO_HTTP2: &str = "Docker's context vxmesh does not serve HTTP/2: use HTTP/1.1, or dockerd's own socket";
+const NO_DAEMON: &str = "this request needs the vxmesh daemon, which is not running on this host or does not answer: \
+    start it with \"systemctl restart vxmesh\"";
+const DAEMON_HAS_ENDED: &str =
+    "the vxmesh daemon exited during this request: check whether the request took effect before you retry";
+const NO_HTTP2: &str =
+    "the vxmesh Docker context does not support HTTP/2: use HTTP/1.1, or connect to dockerd directly";
 
 /// Where calls go at present.
 pub(crate) struct Routing {

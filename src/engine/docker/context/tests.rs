@@ -163,7 +163,7 @@ async fn only_a_read_is_repeated_if_the_daemon_ends_during_it() {
     send(&mut client, CREATE).await;
     drop(lab.daemon_gets(CREATE).await);
     let response = rest_of(&mut client).await;
-    assert!(response.contains("daemon has ended during this call"), "{response}");
+    assert!(response.contains("daemon exited during this request"), "{response}");
 }
 
 #[tokio::test]
@@ -174,5 +174,5 @@ async fn http2_is_refused_in_its_own_frames() {
     let empty_settings = "\0\0\0\x04\0\0\0\0\0";
     expect(&mut client, empty_settings).await;
     let goaway = rest_of(&mut client).await;
-    assert!(goaway.contains("does not serve HTTP/2"), "{goaway}");
+    assert!(goaway.contains("does not support HTTP/2"), "{goaway}");
 }

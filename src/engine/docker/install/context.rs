@@ -21,7 +21,7 @@ pub(super) fn install(socket: &Path, steps: &InstallSteps<'_>) -> anyhow::Result
         steps.take(&owner.title(), is_there, || owner.succeed(&["context", verb, CONTEXT_NAME, "--docker", &host]))
     })?;
 
-    steps.note(&format!("other users get it with `docker context create {CONTEXT_NAME} --docker {host}`"));
+    steps.note(&format!("other users can add the context with `docker context create {CONTEXT_NAME} --docker {host}`"));
     Ok(())
 }
 
@@ -43,7 +43,7 @@ fn for_each_owner(steps: &InstallSteps<'_>, work: impl Fn(&ContextOwner) -> anyh
     if let Some(caller) = ContextOwner::caller_of_sudo()
         && let Err(e) = work(&caller)
     {
-        steps.note(&format!("{} is left as it was: {e:#}", caller.title()));
+        steps.note(&format!("{} was left unchanged: {e:#}", caller.title()));
     }
     work(&ContextOwner::ThisUser)
 }
@@ -93,6 +93,6 @@ impl ContextOwner {
             command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
             command.env("HOME", &user.dir).current_dir("/").uid(user.uid.as_raw()).gid(user.gid.as_raw());
         }
-        command.args(arguments).output().context("a Docker context needs the command `docker`: install it")
+        command.args(arguments).output().context("creating a Docker context requires the `docker` command: install it")
     }
 }

@@ -84,15 +84,15 @@ pub(super) fn install(dockerd: &BlockingDockerApi, directory: &Path, steps: &Ins
 fn keep_outdated(old: &ManagedPlugin, directory: &Path, users: &str, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     if !old.has_directory(directory) {
         bail!(
-            "plug-in {NAME} looks for the daemon in another directory than {}: \
-             remove the networks that use it, and repeat this command: {users}",
+            "plug-in {NAME} does not look for the daemon's socket in {}: remove the networks that use the plug-in \
+             ({users}), then run this command again",
             directory.display()
         );
     }
 
     steps.note(&format!(
-        "plug-in {NAME} is of another version of vxmesh, and goes on working; \
-         to replace it, remove the networks that use it, and repeat this command: {users}"
+        "plug-in {NAME} is from a different version of vxmesh, but still works; to replace it, remove the networks \
+         that use the plug-in ({users}), then run this command again"
     ));
     Ok(())
 }
@@ -102,14 +102,14 @@ pub(super) fn uninstall(dockerd: &BlockingDockerApi, steps: &InstallSteps<'_>) -
     let networks = dockerd.networks(STANDALONE_DRIVER)?;
     ensure!(
         networks.is_empty(),
-        "Docker has networks of vxmesh: leave the cluster first with `vxmesh cluster leave`, or remove them on all \
+        "Docker still has vxmesh networks: leave the cluster first with `vxmesh cluster leave`, or remove them on all \
          hosts with `vxmesh network rm {}`",
         networks.join(" ")
     );
     let networks = dockerd.networks(NAME)?;
     ensure!(
         networks.is_empty(),
-        "Docker has networks of vxmesh: remove them first with `docker network rm {}`",
+        "Docker still has vxmesh networks: remove them first with `docker network rm {}`",
         networks.join(" ")
     );
     let plugin = ManagedPlugin::find(dockerd)?;

@@ -97,7 +97,7 @@ fn prepare_daemon(host: &DockerInstallTarget<'_>, steps: &InstallSteps<'_>) -> a
         // The daemon will serve Docker when the steps are taken.
         (_, Some(configured)) if steps.dry_run => Ok(configured),
         (Ok(_), _) => {
-            bail!("the daemon of this host does not serve Docker: stop it, and start it with `vxmesh daemon --docker`")
+            bail!("the daemon on this host is running without Docker support: restart it with `vxmesh daemon --docker`")
         }
         // The error says how to start the unit.
         (Err(e), Some(_)) => Err(e.context("Docker needs the daemon")),
@@ -111,7 +111,7 @@ fn await_swarm(dockerd: &BlockingDockerApi, steps: &InstallSteps<'_>) {
         return;
     }
 
-    steps.note("waiting for Swarm, which looks for new plug-ins every 20 seconds");
+    steps.note("waiting for Swarm, which checks for new plug-ins every 20 seconds");
     let end = Instant::now() + PLUGIN_DISCOVERY_TIMEOUT;
     while swarm_knows_plugin(dockerd) == Some(false) && Instant::now() < end {
         thread::sleep(Duration::from_millis(250));
@@ -163,7 +163,7 @@ pub fn uninstall(host: &DockerInstallTarget<'_>, steps: &InstallSteps<'_>) -> an
 
 impl DockerInstallTarget<'_> {
     fn status(&self) -> anyhow::Result<api::Status> {
-        wait_for("the daemon of vxmesh to answer", || self.daemon.get(&path(&["status"])))
+        wait_for("the vxmesh daemon to answer", || self.daemon.get(&path(&["status"])))
     }
 
     /// Returns dockerd's socket, or an error if DOCKER_HOST and the daemon disagree.
@@ -173,7 +173,8 @@ impl DockerInstallTarget<'_> {
         if let (Some(named), Some(served)) = (&named, &served) {
             ensure!(
                 real_path(named) == real_path(served),
-                "DOCKER_HOST is {}, but the daemon serves the Docker at {}: unset it, or start the daemon with it",
+                "DOCKER_HOST is {}, but the vxmesh daemon uses the Docker socket {}: unset DOCKER_HOST, or start the \
+                 daemon with the same DOCKER_HOST",
                 named.display(),
                 served.display()
             );
@@ -194,8 +195,8 @@ fn check_ports(status: &api::Status, steps: &InstallSteps<'_>) {
     let ports = [status.underlay.port, status.cluster.control.port()];
     for port in ports.into_iter().filter(|port| SWARM_PORTS.contains(port)) {
         steps.note(&format!(
-            "the daemon has port {port}, which Docker's Swarm needs: \
-             leave out --data-port and --gossip-port, and it takes 4790 and 7947"
+            "the daemon is using port {port}, which Docker Swarm needs: omit --data-port and --gossip-port to use 4790 \
+             and 7947 instead"
         ));
     }
 }
@@ -210,7 +211,7 @@ fn join_cluster(daemon: &Client, request: &api::ClusterJoin, steps: &InstallStep
         Err(_) => false,
     };
     steps.take(&format!("member of cluster {id}"), is_member, || {
-        let joined = wait_for("a host of the cluster to admit this one", || {
+        let joined = wait_for("a cluster member to admit this host", || {
             daemon.post::<api::Joined>(&path(&["cluster", "join"]), request)
         });
         for warning in &joined.context("this host has not joined the cluster")?.warnings {

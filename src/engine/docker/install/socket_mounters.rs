@@ -36,7 +36,8 @@ pub(super) fn notes(dockerd: &BlockingDockerApi, socket: &Path) -> Result<Vec<St
     let mut notes = Vec::new();
     for (kind, name) in mounters {
         let note = format!(
-            "{kind} {} mounts {}, which ends with vxmesh: remove it, and create it again in Docker's default context",
+            "{kind} {} mounts {}, which will stop working without vxmesh: recreate the {kind} in the default Docker \
+             context",
             name.as_str().unwrap_or_default().trim_start_matches('/'),
             socket.display()
         );

@@ -91,7 +91,7 @@ pub(super) fn uninstall(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let mut changed = rest != config;
     steps.take(&format!("no docker in {UNIT_CONFIG}"), !changed, || put(Path::new(UNIT_CONFIG), &rest))?;
     for path in [DOCKER_DROP_IN, VXMESH_DROP_IN] {
-        let exists = Path::new(path).try_exists().with_context(|| format!("cannot look for {path}"))?;
+        let exists = Path::new(path).try_exists().with_context(|| format!("cannot check whether {path} exists"))?;
         steps.take(&format!("no {path}"), !exists, || {
             fs::remove_file(path).with_context(|| format!("cannot remove {path}"))
         })?;

@@ -36,12 +36,12 @@ pub(super) async fn read(body: ProxyBody, max: usize, whose: &str) -> Result<Val
     match Limited::new(body, max).collect().await {
         Ok(collected) => serde_json::from_slice(&collected.to_bytes()).map_err(|e| not_json(whose, &e)),
         Err(error) if error.is::<LengthLimitError>() => Err(too_long(whose, max)),
-        Err(error) => Err(ProxyError(StatusCode::BAD_GATEWAY, format!("{whose} broke off: {error}"))),
+        Err(error) => Err(ProxyError(StatusCode::BAD_GATEWAY, format!("{whose} was cut off: {error}"))),
     }
 }
 
 pub(super) fn too_long(whose: &str, max: usize) -> ProxyError {
-    let message = format!("{whose} is longer than {} MB: use dockerd's own socket", max >> 20);
+    let message = format!("{whose} is larger than {} MB: connect to dockerd directly", max >> 20);
     ProxyError(StatusCode::PAYLOAD_TOO_LARGE, message)
 }
 

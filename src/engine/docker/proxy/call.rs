@@ -219,7 +219,7 @@ async fn ask_and_rewrite_answer(
     }
 
     let (mut head, body) = answer.into_parts();
-    let mut shown = body::read(body, MAX_REWRITTEN_RESPONSE, "dockerd's answer").await?;
+    let mut shown = body::read(body, MAX_REWRITTEN_RESPONSE, "dockerd's response").await?;
     if call == ProxyRoute::ListContainers {
         // Only this needs further calls: a list lacks the exposed ports.
         proxy.containers.show_list(&proxy.dockerd, &version, &mut shown).await;

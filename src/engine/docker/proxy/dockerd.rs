@@ -66,7 +66,7 @@ impl DockerdUpstream {
         let request = request.map_err(|e| ProxyError(StatusCode::BAD_REQUEST, e.to_string()))?;
         let answer = self.ask(request).await?;
         let status = answer.status();
-        let json = body::read(answer.into_body(), MAX_REWRITTEN_RESPONSE, "dockerd's answer").await?;
+        let json = body::read(answer.into_body(), MAX_REWRITTEN_RESPONSE, "dockerd's response").await?;
         if status.is_success() {
             return Ok(json);
         }
@@ -75,7 +75,7 @@ impl DockerdUpstream {
 
     fn lost(&self, error: &hyper::Error) -> ProxyError {
         let socket = self.socket.display();
-        let message = format!("dockerd at {socket} broke off ({error}): look at its log");
+        let message = format!("lost the connection to dockerd at {socket} ({error}): check its log");
         ProxyError(StatusCode::BAD_GATEWAY, message)
     }
 }

@@ -104,7 +104,8 @@ async fn read_allocated_networks(
 
 fn not_allocated(network: &Value) -> ProxyError {
     let name = network["Name"].as_str().unwrap_or_default();
-    let message = format!("Swarm has not allocated network {name}: check that it has a leader and a free subnet");
+    let message =
+        format!("Swarm has not allocated network {name}: check that the swarm has a leader and a free subnet");
     ProxyError(StatusCode::SERVICE_UNAVAILABLE, message)
 }
 

@@ -62,8 +62,9 @@ pub(super) fn check_takes_services(network: &Value) -> Result<(), ProxyError> {
     }
     let name = network["Name"].as_str().unwrap_or_default();
     let message = format!(
-        "network {name} was made without Swarm, so services cannot use it: run `docker swarm init` if there is no \
-         swarm yet, remove the network with `vxmesh network rm {name}`, and create it again with `-d overlay`"
+        "network {name} was created without Swarm, so services cannot use it: remove it with \
+         `vxmesh network rm {name}`, then create it again with `-d overlay` (after `docker swarm init` if there is no \
+         swarm yet)"
     );
     Err(ProxyError(StatusCode::FORBIDDEN, message))
 }

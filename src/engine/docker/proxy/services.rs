@@ -21,7 +21,9 @@ pub(super) fn take_ports(spec: &mut Value) -> Result<Vec<Published>, ProxyError>
     if let Some(label) = spec["Labels"].get(PUBLISH_LABEL) {
         return Err(ProxyError(
             StatusCode::BAD_REQUEST,
-            format!("the label {PUBLISH_LABEL}={label} has no ports: write it as in {PUBLISH_LABEL}=8080:80/tcp"),
+            format!(
+                "the label {PUBLISH_LABEL}={label} contains no valid ports: use the form {PUBLISH_LABEL}=8080:80/tcp"
+            ),
         ));
     }
     if let Some(Value::Array(ports)) = spec.pointer_mut("/EndpointSpec/Ports") {
@@ -112,7 +114,7 @@ fn allocate_ports(ports: &mut [Published], name: &Value, services: &[Value]) -> 
     for port in ports.iter().filter(|port| port.published.is_some()) {
         if let Some(owner) = taken.insert((port.protocol, port.published), name) {
             return Err(conflict(format!(
-                "port {}/{} is published by service {} already: choose another",
+                "port {}/{} is already published by service {}: choose another",
                 port.published.unwrap_or_default(),
                 port.protocol,
                 owner.as_str().unwrap_or_default()
@@ -132,7 +134,9 @@ fn free_number(port: &Published, old_ports: &[Published], taken: &PortOwners<'_>
     let same_target = old_ports.iter().filter(|old| (old.protocol, old.target) == (port.protocol, port.target));
     let mut numbers = same_target.map(|old| old.published).chain(AUTO_PORT_RANGE.map(Some));
     let free = numbers.find(|number| !taken.contains_key(&(port.protocol, *number)));
-    free.ok_or_else(|| conflict("all ports that Docker chooses are published: name one".into()))
+    free.ok_or_else(|| {
+        conflict("all ports in Docker's automatic range are already published: specify a port explicitly".into())
+    })
 }
 
 fn conflict(message: String) -> ProxyError {

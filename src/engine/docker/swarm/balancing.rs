@@ -21,7 +21,7 @@ pub(super) fn apply(from: &SwarmService, service: &mut ServiceRecord) -> Vec<Str
         let Some(meant) = meant(key) else { continue };
         let outcome = match key.strip_prefix("vxmesh.") == Some(meant) {
             true => set(service, meant, value, from.is_dnsrr()),
-            false => Err(format!("write vxmesh.{meant}")),
+            false => Err(format!("use vxmesh.{meant}")),
         };
         if let Err(why) = outcome {
             faults.push(format!("ignores its label {}: {why}", abridge(&format!("{key}={value}"))));
@@ -30,7 +30,7 @@ pub(super) fn apply(from: &SwarmService, service: &mut ServiceRecord) -> Vec<Str
 
     for key in from.spec.task_template.container_spec.labels.keys().filter(|key| meant(key).is_some()) {
         faults.push(format!(
-            "ignores the label {} of its containers: give it with --label, or in a stack under deploy",
+            "ignores the container label {}: set it with --label, or under deploy.labels in a stack file",
             abridge(key)
         ));
     }
@@ -53,18 +53,18 @@ fn set(service: &mut ServiceRecord, key: &str, value: &str, is_dnsrr: bool) -> R
     match (key, value) {
         ("affinity", "none") | ("scheduler", "rr") => {}
         ("affinity" | "scheduler", _) if is_dnsrr => {
-            return Err("with dnsrr, clients choose among the addresses themselves; use --endpoint-mode vip".to_owned());
+            return Err("with dnsrr, clients choose the backend themselves; use --endpoint-mode vip".to_owned());
         }
         ("affinity", _) => service.affinity = Some(parse_affinity(value)?),
         ("scheduler", _) => {
             let named = SCHEDULERS.into_iter().find(|scheduler| scheduler.name() == value);
-            service.scheduler = named.ok_or("write rr, maglev or least-conn")?;
+            service.scheduler = named.ok_or("use rr, maglev or least-conn")?;
         }
         ("drain", _) => {
             let seconds = parse_seconds(value).ok().filter(|seconds| *seconds <= MAX_DRAIN_SECS);
-            service.drain = seconds.ok_or_else(|| format!("write whole seconds, up to {MAX_DRAIN_SECS}"))?;
+            service.drain = seconds.ok_or_else(|| format!("use whole seconds, up to {MAX_DRAIN_SECS}"))?;
         }
-        _ => service.prefer_local = value.parse().map_err(|_| "write true or false")?,
+        _ => service.prefer_local = value.parse().map_err(|_| "use true or false")?,
     }
     Ok(())
 }
@@ -101,11 +101,11 @@ mod tests {
     fn a_wrong_label_keeps_the_default_and_says_what_to_write() {
         let label = |key: &str, value: &str| json!({"Labels": {key: value}});
         for (spec, advice) in [
-            (label("vxmesh.afinity", "client-ip"), "write vxmesh.affinity"),
-            (label("vxmesh.sticky-sessions", "true"), "write vxmesh.affinity"),
-            (label("vxmesh.prefer_local", "true"), "write vxmesh.prefer-local"),
-            (label("io.vxmesh.drain", "5"), "write vxmesh.drain"),
-            (label("vxmesh.affinity", "true"), "write client-ip"),
+            (label("vxmesh.afinity", "client-ip"), "use vxmesh.affinity"),
+            (label("vxmesh.sticky-sessions", "true"), "use vxmesh.affinity"),
+            (label("vxmesh.prefer_local", "true"), "use vxmesh.prefer-local"),
+            (label("io.vxmesh.drain", "5"), "use vxmesh.drain"),
+            (label("vxmesh.affinity", "true"), "use client-ip"),
             (label("vxmesh.scheduler", "random"), "least-conn"),
             (label("vxmesh.drain", "86401"), "whole seconds"),
             (label("vxmesh.prefer-local", "yes"), "true or false"),

@@ -336,7 +336,7 @@ impl SwarmPlan {
                 None if is_due => self.commands.push(SwarmCommand::DropNetwork(network.id, network.name.clone())),
                 None => self.is_changing = true,
                 Some(user) if record == AbsentRecord::Own && is_due => {
-                    let why = format!("container {user} still runs on it; remove that");
+                    let why = format!("container {user} is still running on it; remove that container");
                     self.problems.push(codes::swarm_network_stays(&network.name, why));
                 }
                 Some(_) => {}
@@ -375,7 +375,7 @@ impl SwarmPlan {
             let (wanted, faults) = match parsed {
                 // The service's tombstone would win over a new record on all other nodes.
                 _ if is_removed_for_good(node, id) => {
-                    (None, vec!["was removed from vxmesh: remove it, and create it again".to_owned()])
+                    (None, vec!["was removed from vxmesh: remove the service and create it again".to_owned()])
                 }
                 Ok(listed) => {
                     let stopping = stopping_by_service.get(listed.id.as_str()).map_or(&[][..], Vec::as_slice);
@@ -386,7 +386,7 @@ impl SwarmPlan {
                     let outdated = lists.outdated_containers(listed, container_spec);
                     WantedService::of(node, (swarm, lists.has_ip_vs), listed, stopping, &outdated)
                 }
-                Err(e) => (None, vec![format!("is not balanced: Docker's description of it cannot be read: {e}")]),
+                Err(e) => (None, vec![format!("is not load-balanced: cannot parse its definition from Docker: {e}")]),
             };
 
             if let Some(wanted) = wanted

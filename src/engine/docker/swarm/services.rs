@@ -25,8 +25,8 @@ const MAX_DRAINING_IN_ENTRY: usize = 64;
 /// The most further endpoints that drain. They take three quarters of their extension, and aliases the rest.
 const MAX_DRAINING_IN_EXTENSION: usize = 1500;
 
-const ONLY_DOCKER_BALANCES: &str = "ignores its balancing labels, because Docker opens its ports and it is on no \
-    network of vxmesh: create it in the Docker context vxmesh";
+const ONLY_DOCKER_BALANCES: &str = "ignores its load-balancing labels, because it is not on a vxmesh network and \
+    its ports are published by Docker: create the service in the vxmesh Docker context";
 
 /// Virtual IPs by network.
 pub(super) type ServiceVips = BTreeMap<Id, BTreeSet<IpAddr>>;
@@ -176,7 +176,7 @@ fn ignored_balancing_fault(service: &ServiceRecord) -> Option<String> {
 /// The fault of a service whose label with the published ports cannot be parsed.
 fn malformed_ports_label_fault(listed: &SwarmService) -> Option<String> {
     let label = abridge(listed.malformed_label()?);
-    Some(format!("has no ports in its label {PUBLISH_LABEL}={label}: write it as in {PUBLISH_LABEL}=8080:80/tcp"))
+    Some(format!("has no valid ports in its label {PUBLISH_LABEL}={label}: use the form {PUBLISH_LABEL}=8080:80/tcp"))
 }
 
 /// Whether a service is meant to have no tasks: it is a job, is scaled to 0, or has run to completion.
@@ -211,12 +211,17 @@ fn listed_vips(tables: &Tables, listed: &SwarmService, networks: &[Id]) -> Servi
 /// Cuts a record to what the cluster's entries can hold, and adds a fault for what is lost.
 fn fit_to_cluster(service: &mut ServiceRecord, node: &NodeState, faults: &mut Vec<String>) {
     if service.engine.aliases.values().any(|aliases| aliases.len() > MAX_NETWORK_ALIASES) {
-        faults.push(format!("has all.ALIAS for {MAX_NETWORK_ALIASES} aliases on a network only: give it fewer"));
+        faults.push(format!(
+            "has more than {MAX_NETWORK_ALIASES} aliases on one network, so all.ALIAS does not resolve for the extra \
+             ones: remove some aliases"
+        ));
     }
 
     let bounded = service.engine.clone().bounded();
     if bounded.former_targets != service.engine.former_targets {
-        faults.push("has too many old tasks for all to keep their target ports: finish its update".to_owned());
+        faults.push(
+            "has too many old tasks, so vxmesh cannot track all their target ports: let the update finish".to_owned(),
+        );
     }
     service.engine = bounded;
 
@@ -225,7 +230,7 @@ fn fit_to_cluster(service: &mut ServiceRecord, node: &NodeState, faults: &mut Ve
         service.engine = EngineServiceState::default();
         if service.prefer_local {
             service.prefer_local = false;
-            faults.push("ignores vxmesh.prefer-local: upgrade the hosts of 0.1".to_owned());
+            faults.push("ignores vxmesh.prefer-local: upgrade the hosts that run 0.1".to_owned());
         }
     }
 }
@@ -260,7 +265,10 @@ fn drain(service: &mut ServiceRecord, endpoints: &[Id]) -> Option<String> {
         endpoints.by_ref().take(MAX_DRAINING_IN_EXTENSION).map(EngineServiceState::key).into_set();
     let most = MAX_DRAINING_IN_ENTRY + MAX_DRAINING_IN_EXTENSION;
     endpoints.next().map(|_| {
-        format!("stops over {most} endpoints at once, and the others get connections until their signal: stop fewer")
+        format!(
+            "is stopping more than {most} endpoints at the same time, so some keep receiving connections until they \
+             get their stop signal: stop fewer at a time"
+        )
     })
 }
 
@@ -281,7 +289,7 @@ mod tests {
         assert_eq!(drain(&mut service, &endpoints[..1500]), None);
         assert_eq!(service.entry().check(), Ok(()));
         assert!(endpoints.iter().enumerate().all(|(n, id)| service.can_use(id, &ready) == (n >= 1500)));
-        assert!(drain(&mut service, &endpoints).unwrap().contains("over 1564 endpoints"));
+        assert!(drain(&mut service, &endpoints).unwrap().contains("more than 1564 endpoints"));
         let EntryBody::Extension(bytes) = body(&service.engine) else { panic!("an extension has bytes") };
         assert!(bytes.len() < MAX_ENTRY_LEN * 3 / 4, "{}", bytes.len());
     }

@@ -38,7 +38,7 @@ pub(crate) fn add_state() -> io::Result<()> {
     match errno.map(|errno| i32::from_ne_bytes(*errno)) {
         Some(0) => Ok(()),
         Some(errno) => Err(io::Error::from_raw_os_error(-errno)),
-        None => Err(io::Error::other("the kernel's answer is too short")),
+        None => Err(io::Error::other("the kernel's response is too short")),
     }
 }
 

@@ -81,7 +81,7 @@ pub fn examine() -> Vec<KernelFinding> {
         return KernelPart::ALL.map(without_root).into();
     }
     let trials = thread::scope(|scope| scope.spawn(in_new_namespace).join());
-    trials.unwrap_or_else(|_| KernelPart::ALL.map(|part| unknown(part, "the trial panicked")).into())
+    trials.unwrap_or_else(|_| KernelPart::ALL.map(|part| unknown(part, "the check panicked")).into())
 }
 
 /// Leaves the calling thread in another namespace.
@@ -90,7 +90,7 @@ fn in_new_namespace() -> Vec<KernelFinding> {
     let findings = KernelPart::ALL.map(|part| match (part, entered) {
         (KernelPart::Namespaces, _) => finding(part, entered.map_err(io::Error::from)),
         (_, Ok(())) => finding(part, attempt(part)),
-        (_, Err(_)) => unknown(part, "can be tried only in a new namespace"),
+        (_, Err(_)) => unknown(part, "can only be checked in a new namespace"),
     });
     findings.into()
 }
@@ -115,7 +115,7 @@ fn without_root(part: KernelPart) -> KernelFinding {
         KernelPart::Namespaces if Path::new(OWN_NETNS_PATH).exists() => finding(part, Ok(())),
         KernelPart::IpVs if Path::new(IP_VS_PROC_PATH).exists() => finding(part, Ok(())),
         KernelPart::Tun if !Path::new(TUN_PATH).exists() => finding(part, tun()),
-        _ => unknown(part, "only root can find out"),
+        _ => unknown(part, "only root can check this"),
     }
 }
 
@@ -134,7 +134,7 @@ fn attempt(part: KernelPart) -> io::Result<()> {
 
 fn tun() -> io::Result<()> {
     if !Path::new(TUN_PATH).exists() {
-        return Err(io::Error::other(format!("there is no {TUN_PATH}")));
+        return Err(io::Error::other(format!("{TUN_PATH} does not exist")));
     }
     tun_tap::Iface::without_packet_info("tap0", tun_tap::Mode::Tap).map(drop)
 }
@@ -175,7 +175,7 @@ fn run(command: &mut Command) -> io::Result<()> {
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(stderr.lines().next().unwrap_or("it fails without an error message").to_owned()))
+    Err(io::Error::other(stderr.lines().next().unwrap_or("it failed without an error message").to_owned()))
 }
 
 #[cfg(test)]
@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn users_learn_what_only_root_can_find_out() {
         assert_eq!(without_root(KernelPart::Namespaces).works, Some(true));
-        assert_eq!(without_root(KernelPart::Esp), unknown(KernelPart::Esp, "only root can find out"));
+        assert_eq!(without_root(KernelPart::Esp), unknown(KernelPart::Esp, "only root can check this"));
     }
 
     #[test]

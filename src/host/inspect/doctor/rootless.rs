@@ -27,7 +27,7 @@ pub(crate) fn examine(kernel: &mut [KernelFinding]) -> Option<RootlessFindings> 
     for finding in kernel.iter_mut().filter(|finding| finding.part == KernelPart::Tun && finding.works.is_none()) {
         match &tun {
             Ok(_) => (finding.works, finding.why) = (Some(true), None),
-            Err(e) => obstacles.push(format!("cannot open {TUN_PATH}: {e}; let root run `chmod 0666 {TUN_PATH}`")),
+            Err(e) => obstacles.push(format!("cannot open {TUN_PATH}: {e}; run `chmod 0666 {TUN_PATH}` as root")),
         }
     }
     Some(RootlessFindings { obstacles, limits: limits().into_iter().flatten().chain(without_linger()).collect() })
@@ -38,9 +38,15 @@ fn limits() -> [Option<String>; 3] {
     let first_port = net_sysctl("ipv4/ip_unprivileged_port_start").filter(|first| *first > 80);
     let buffer = net_sysctl("core/rmem_max").filter(|size| *size < UNDERLAY_SOCKET_BUFFER);
     [
-        ping.map(|_| "no ping to the outside: sysctl net.ipv4.ping_group_range=\"0 2147483647\"".to_owned()),
-        first_port.map(|first| format!("no ports below {first}: sysctl net.ipv4.ip_unprivileged_port_start=80")),
-        buffer.map(|_| format!("bursts can be lost: sysctl net.core.rmem_max={UNDERLAY_SOCKET_BUFFER}")),
+        ping.map(|_| {
+            "containers cannot ping external hosts: run sysctl net.ipv4.ping_group_range=\"0 2147483647\"".to_owned()
+        }),
+        first_port.map(|first| {
+            format!("ports below {first} cannot be published: run sysctl net.ipv4.ip_unprivileged_port_start=80")
+        }),
+        buffer.map(|_| {
+            format!("traffic bursts can cause packet loss: run sysctl net.core.rmem_max={UNDERLAY_SOCKET_BUFFER}")
+        }),
     ]
 }
 
@@ -54,5 +60,5 @@ pub(crate) fn without_linger() -> Option<String> {
     if Path::new("/var/lib/systemd/linger").join(&user).exists() {
         return None;
     }
-    Some(format!("the daemon ends when you log out: loginctl enable-linger {user}"))
+    Some(format!("the daemon stops when you log out: run loginctl enable-linger {user}"))
 }

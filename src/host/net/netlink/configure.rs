@@ -28,7 +28,7 @@ impl Netlink {
         sysctls(setup);
         self.without_qdisc(&link);
         let up = LinkUnspec::new_with_index(link.index).up().build();
-        self.change(up, format!("cannot set {} up", setup.ifname))?;
+        self.change(up, format!("cannot bring {} up", setup.ifname))?;
         for address in &setup.addresses {
             self.add_address(&link, *address)?;
         }

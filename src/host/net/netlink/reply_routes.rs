@@ -58,7 +58,7 @@ impl Netlink {
 
         // A container that needs no rules loses nothing if the kernel has no policy routing.
         let routed = routed.fold(Ok(()), Result::and).or_else(|e| if ports.is_empty() { Ok(()) } else { Err(e) });
-        routed.map_err(refused(format!("cannot route by {}", link.name)))
+        routed.map_err(refused(format!("cannot add a route through {}", link.name)))
     }
 
     /// Fallback tunnels such as `sit0`, which some kernels put into every namespace, are down and do not count.
@@ -137,7 +137,9 @@ impl Netlink {
         if let Err(e) = added.and_then(|()| self.wait(route.execute())) {
             let name = &link.name;
             let why = reason(e);
-            tracing::info!("published ports cannot answer through {name}, which has no default route: {why}");
+            tracing::info!(
+                "replies from published ports cannot be routed through {name}, which has no default route: {why}"
+            );
         }
     }
 

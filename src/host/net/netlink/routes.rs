@@ -214,7 +214,7 @@ impl Netlink {
     /// Removes a route that [`Netlink::add_route`] has added.
     pub fn remove_route(&self, link: &KernelLink, to: IpNet) -> Result<(), Error> {
         let request = self.handle.route().del(to_switch(link, to)).execute();
-        self.wait(request).map_err(refused(format!("cannot remove the route to {to} by {}", link.name)))
+        self.wait(request).map_err(refused(format!("cannot remove the route to {to} through {}", link.name)))
     }
 
     pub fn put_route(&self, route: RouteMessage) -> io::Result<()> {

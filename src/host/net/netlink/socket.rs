@@ -115,7 +115,7 @@ impl KernelEvents {
     pub(crate) fn open(runtime: &Handle, groups: libc::c_int) -> Result<KernelEvents, Error> {
         let _inside = runtime.enter();
         let socket = subscribe(groups).and_then(|socket| UnixDatagram::from_std(socket.into()));
-        socket.map(KernelEvents).map_err(failed("cannot subscribe to changes of addresses"))
+        socket.map(KernelEvents).map_err(failed("cannot subscribe to address changes"))
     }
 
     /// Waits for an event, and discards those that have come with it. Of routes, only default routes count: on a host

@@ -61,7 +61,7 @@ struct AddressOption {
 }
 
 const ADVERTISE: AddressOption = AddressOption { flag: "--advertise", purpose: "to advertise" };
-const LISTEN: AddressOption = AddressOption { flag: "--listen", purpose: "to listen at" };
+const LISTEN: AddressOption = AddressOption { flag: "--listen", purpose: "to listen on" };
 
 /// What the choice depends on, besides the kernel's tables.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +85,7 @@ impl VtepSelection<'_> {
 
     /// A remedy by an option. A hidden host has none.
     fn or_give(&self, what: &str) -> String {
-        if self.is_hidden { String::new() } else { format!(", or give {what}") }
+        if self.is_hidden { String::new() } else { format!(", or specify {what}") }
     }
 
     /// Whether the address must be IPv6, or must not. A host keeps the family that it shares with peers: at boot, SLAAC
@@ -117,7 +117,8 @@ fn dns_name_remedy(text: &str, flag: &str) -> Option<String> {
         return None;
     }
     Some(format!(
-        "{flag} takes no DNS name, so give it an address or an interface, and the name to the other hosts' join"
+        "{flag} does not accept a DNS name, so specify an address or an interface; other hosts can still use the name \
+         to join"
     ))
 }
 
@@ -126,8 +127,8 @@ fn check_named(text: &str, AddressOption { flag, purpose }: AddressOption) -> Re
     if let Ok(ip) = text.parse::<IpAddr>() {
         if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST {
             return Err(Error::invalid(format!(
-                "{ip} {purpose} is no address of a single host: \
-                 give {flag} an address of this host, or an interface"
+                "the address {ip} {purpose} is not a unicast address: set {flag} to one of this host's addresses or \
+                 interfaces"
             )));
         }
         return Ok(Some(ip));
@@ -138,9 +139,10 @@ fn check_named(text: &str, AddressOption { flag, purpose }: AddressOption) -> Re
         && !text.contains(|c: char| c == '/' || c == ':' || c.is_whitespace())
         && !text.chars().all(|c| c.is_ascii_digit() || c == '.');
     if !is_name {
-        let remedy = dns_name_remedy(text, flag).unwrap_or_else(|| format!("give {flag} one like 192.0.2.1 or eth0"));
+        let remedy =
+            dns_name_remedy(text, flag).unwrap_or_else(|| format!("set {flag} to a value such as 192.0.2.1 or eth0"));
         return Err(Error::invalid(format!(
-            "{text:?} {purpose} is neither an address nor the name of an interface: {remedy}"
+            "the value {text:?} {purpose} is neither an address nor an interface name: {remedy}"
         )));
     }
     Ok(None)
@@ -160,7 +162,7 @@ impl InterfaceSnapshot {
         };
         let vtep = address.net.addr();
         let Some(link) = self.link(address.index) else {
-            return Err(Error::conflict(format!("the interface of {vtep} is gone")));
+            return Err(Error::conflict(format!("the interface with address {vtep} no longer exists")));
         };
 
         if !link.carrier && !selection.peers.is_empty() {
@@ -187,22 +189,24 @@ impl InterfaceSnapshot {
         let AddressOption { flag, purpose } = selection.option();
         let why = match self.address(ip) {
             Some(address) if address.flags.contains(Flags::Dadfailed) => {
-                format!("another machine has the address {ip} {purpose} too: give one of the two another address")
+                format!(
+                    "the address {ip} {purpose} is also in use by another machine: change the address on one of them"
+                )
             }
             Some(address) if address.flags.contains(Flags::Tentative) => {
-                format!("the address {ip} {purpose} is still tentative: see whether its interface has a carrier")
+                format!("the address {ip} {purpose} is still tentative: check whether its interface has a carrier")
             }
             Some(address) => return Ok(address),
             None => {
                 let own = self.addresses.iter().filter(|a| a.global);
                 let own: Vec<String> = own.map(|a| a.net.addr().to_string()).collect();
                 let behind_nat = match selection.public {
-                    None => ", or add --listen with the interface if a cloud or a router forwards the address (NAT)",
+                    None => "; if the address is forwarded to this host by NAT, add --listen with the local interface",
                     Some(_) => "",
                 };
                 format!(
-                    "this host does not have the address {ip} {purpose}: it has {}; \
-                     add it, or give another {flag}{behind_nat}",
+                    "this host does not have the address {ip} {purpose} (it has {}): add the address, or use a \
+                     different {flag}{behind_nat}",
                     if own.is_empty() { "none".to_owned() } else { own.join(", ") }
                 )
             }
@@ -215,7 +219,7 @@ impl InterfaceSnapshot {
         // The sentence lists no interfaces: it would change with each container of Docker's bridge.
         let Some(link) = self.links.iter().find(|l| l.name == name) else {
             let remedy = dns_name_remedy(name, flag)
-                .unwrap_or_else(|| format!("bring it up, or give {flag} another one of `ip link`"));
+                .unwrap_or_else(|| format!("bring it up, or set {flag} to an interface listed by `ip link`"));
             return Err(Error::conflict(format!("this host has no interface {name} {purpose}: {remedy}")));
         };
 
@@ -223,8 +227,8 @@ impl InterfaceSnapshot {
         let address = stable.or_else(|| self.last_address(selection).filter(|last| last.index == link.index));
         address.ok_or_else(|| {
             Error::conflict(format!(
-                "interface {name} has no {}address {purpose} that is not temporary, deprecated or floating: \
-                 give it one, or name an address with {flag}",
+                "interface {name} has no stable {}address {purpose} (temporary, deprecated and floating addresses are \
+                 skipped): add one, or specify an address with {flag}",
                 selection.family()
             ))
         })
@@ -250,8 +254,8 @@ impl InterfaceSnapshot {
         // Without any default route, the last address still reaches its LAN.
         connected_best.or(connected_last).or(best).or(last).ok_or_else(|| {
             Error::conflict(format!(
-                "this host has no {}default route whose interface has a stable address: \
-                 connect it to a network{}",
+                "this host has no {}default route through an interface with a stable address: connect it to a \
+                 network{}",
                 selection.family(),
                 selection.or_give("--advertise with an address or an interface")
             ))
@@ -335,7 +339,8 @@ impl InterfaceSnapshot {
 fn no_carrier(interface: &str, vtep: IpAddr, selection: &VtepSelection) -> Error {
     let other_remedy = selection.or_give(&format!("another {}", selection.option().flag));
     Error::conflict(format!(
-        "interface {interface} with this host's address {vtep} is down or has no carrier: connect it{other_remedy}"
+        "interface {interface}, which has this host's address {vtep}, is down or has no carrier: connect \
+         it{other_remedy}"
     ))
 }
 

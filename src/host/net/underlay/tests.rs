@@ -112,16 +112,16 @@ fn an_address_or_an_interface_can_be_advertised() {
     assert_eq!((found.vtep, found.mtu), (ip("198.51.100.3"), 9000));
     let message = host.vtep(Some("203.0.113.1"), None, &[]);
     assert!(message.contains("it has 2001:db8::2, 192.0.2.2, 198.51.100.3"), "{message}");
-    assert!(host.vtep(Some("lo"), None, &[]).contains("lo has no address"));
+    assert!(host.vtep(Some("lo"), None, &[]).contains("lo has no stable address"));
     assert!(host.vtep(Some("wg0"), None, &[]).contains("no interface wg0"));
 }
 
 #[test]
 fn a_dns_name_is_not_taken_for_an_interface() {
-    assert!(host().vtep(Some("server.example"), None, &[]).contains("--advertise takes no DNS name"));
+    assert!(host().vtep(Some("server.example"), None, &[]).contains("--advertise does not accept a DNS name"));
     assert!(host().vtep(Some("eth0.100"), None, &[]).contains("bring it up"));
     let refusal = HostUnderlay::awaited(Some("server.example.org"), None).unwrap_err();
-    assert!(refusal.to_string().contains("--advertise takes no DNS name"), "{refusal}");
+    assert!(refusal.to_string().contains("--advertise does not accept a DNS name"), "{refusal}");
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn a_running_daemon_follows_the_address_of_its_interface() {
     assert_eq!([None, Some("eth0")].map(|a| follow(&host, a)), ["192.0.2.1"; 2]);
     assert!(follow(&host, Some("192.0.2.2")).contains("does not have"), "the address is named");
     host.remove("192.0.2.1");
-    assert!(follow(&host, Some("eth0")).contains("eth0 has no IPv4 address"));
+    assert!(follow(&host, Some("eth0")).contains("eth0 has no stable IPv4 address"));
     host.remove("198.51.100.3");
     assert!(follow(&host, None).contains("no IPv4 default route"), "its peers have no IPv6");
 }

@@ -17,14 +17,18 @@ const UNFINISHED_COPY: &str = "copy.new";
 /// Makes the directory and the store's files where they are missing, and lets `group` write them. Root obeys the file
 /// `config` at the next start, so it must lie elsewhere.
 pub(crate) fn share(dir: &Path, group: u32, config: &Path) -> Result<(), Error> {
-    let unusable =
-        |e| Error::Setup(format!("cannot open {} to the user of --user ({e}): give another --data-dir", dir.display()));
+    let unusable = |e| {
+        Error::Setup(format!(
+            "cannot give the --user account access to {} ({e}): use a different --data-dir",
+            dir.display()
+        ))
+    };
 
     fs::create_dir_all(dir).map_err(unusable)?;
     if !is_only_for_state(dir, config).map_err(unusable)? {
         return Err(Error::Setup(format!(
-            "with --user, the daemon can change all files in {}, and some are not its state: give --data-dir a \
-             directory of its own",
+            "with --user, the daemon would get write access to unrelated files in {}: set --data-dir to a dedicated \
+             directory",
             dir.display()
         )));
     }
@@ -55,7 +59,7 @@ pub(crate) fn take_back(dir: &Path) -> Result<(), Error> {
 
     // Without CAP_CHOWN, the daemon still works, and `status` names a directory that has stayed open.
     if let Err(e) = close_to_group(dir) {
-        tracing::warn!("cannot take {} back from the user of an earlier --user: {e}", dir.display());
+        tracing::warn!("cannot reclaim ownership of {} from a previous --user account: {e}", dir.display());
     }
     Ok(())
 }

@@ -58,7 +58,7 @@ fn rights_by_path(writable: &[&Path]) -> Vec<(PathBuf, BitFlags<AccessFs>)> {
 pub(super) fn restrict_self(ruleset: RulesetCreated) -> anyhow::Result<()> {
     // no_new_privs is left to the caller: it would break su(1) in the command of `run`.
     let status = ruleset.no_new_privs(false).restrict_self()?.ruleset;
-    anyhow::ensure!(status != RulesetStatus::NotEnforced, "the kernel lacks Landlock, or has not enabled it");
+    anyhow::ensure!(status != RulesetStatus::NotEnforced, "the kernel does not support Landlock, or it is disabled");
     Ok(())
 }
 

@@ -25,12 +25,12 @@ const DAEMON_CAPABILITIES: CapabilitySet = CapabilitySet::NET_ADMIN
 pub fn find_user(name: &str) -> Result<User, Error> {
     match User::from_name(name) {
         Ok(Some(user)) if user.uid.is_root() || user.gid.as_raw() == 0 => Err(Error::Setup(format!(
-            "user {name:?} has the user id or group id of root: give --user another one, or leave it out"
+            "user {name:?} has root's user id or group id: choose a different user, or omit --user"
         ))),
         Ok(Some(user)) => Ok(user),
         Ok(None) => Err(Error::Setup(format!(
-            "there is no user {name:?} on this host: make one with `useradd --system --user-group {name}`, or leave \
-             out --user"
+            "there is no user {name:?} on this host: create one with `useradd --system --user-group {name}`, or omit \
+             --user"
         ))),
         Err(e) => Err(Error::Setup(format!("cannot look up user {name:?} ({e}): see /etc/nsswitch.conf"))),
     }
@@ -41,7 +41,7 @@ pub(crate) fn find_group(name: &str) -> Result<u32, Error> {
     match Group::from_name(name) {
         Ok(Some(group)) => Ok(group.gid.as_raw()),
         Ok(None) => Err(Error::Setup(format!(
-            "there is no group {name:?} on this host: make one with `groupadd {name}`, or leave out --socket-group"
+            "there is no group {name:?} on this host: create one with `groupadd {name}`, or omit --socket-group"
         ))),
         Err(e) => Err(Error::Setup(format!("cannot look up group {name:?} ({e}): see /etc/nsswitch.conf"))),
     }

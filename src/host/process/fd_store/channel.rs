@@ -25,7 +25,7 @@ pub(in crate::host) fn accept_own(listener: impl AsFd) -> io::Result<OwnedFd> {
     let daemon = retry_on_intr(|| accept(&listener))?;
     match is_own_or_root(&daemon)? {
         true => Ok(daemon),
-        false => Err(io::Error::other("another user wants this host's interfaces")),
+        false => Err(io::Error::other("another user's process requested this host's interfaces")),
     }
 }
 

@@ -124,9 +124,9 @@ impl FdStore {
 
         let holder = self.spawn_holder(dir).map_err(failed("cannot start `vxmesh hold`"))?;
         // Await one reply. Otherwise, holders that end as soon as they start would never be a problem of `status`.
-        holder::request_release(&holder, &[]).map_err(failed("a new `vxmesh hold` does not answer"))?;
+        holder::request_release(&holder, &[]).map_err(failed("the new `vxmesh hold` does not answer"))?;
         locked(&self.kept).hand_to(holder).map_err(failed("cannot pass the descriptors to `vxmesh hold`"))?;
-        tracing::info!("a new `vxmesh hold` has the interfaces and sockets");
+        tracing::info!("a new `vxmesh hold` is now keeping the interfaces and sockets open");
         Ok(())
     }
 
@@ -192,7 +192,7 @@ impl KeptDescriptors {
     fn check_holder(&mut self) -> bool {
         let Some(holder) = &self.holder else { return false };
         if is_hung_up(holder) {
-            self.give_up_holder("has ended");
+            self.give_up_holder("has exited");
         } else if self.liveness.check(Instant::now(), |probe| holder::send_probe(holder, probe)) {
             self.give_up_holder("hangs");
         }
@@ -207,7 +207,7 @@ impl KeptDescriptors {
     }
 
     fn give_up_holder(&mut self, fault: &str) {
-        tracing::warn!("`vxmesh hold` {fault}: it is started anew");
+        tracing::warn!("`vxmesh hold` {fault}: restarting it");
         self.holder = None;
         self.liveness = ProcessLiveness::default();
     }

@@ -14,7 +14,7 @@ pub(in crate::lab::bench) fn egress(underlay: LabUnderlay, guard: &LabGuard) -> 
     let hosts = mesh::start(&underlay, 1, &[], LaneEncryption::Plaintext, guard)?;
     let from = mesh::container(&hosts[0], 11)?;
     let lane = mesh::lane(from, vec![outside], hosts, underlay);
-    super::answering(lane).context("the container does not reach the outside")
+    super::answering(lane).context("the container cannot reach the external host")
 }
 
 /// Ingress, to the published port of the first host. The container is on the last of `hosts` hosts.

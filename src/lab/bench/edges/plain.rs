@@ -43,7 +43,7 @@ impl ReferenceHost {
 
 fn lane(from: LoadEndpoint, to: LoadEndpoint, host: Arc<Namespace>) -> io::Result<BenchLane> {
     let lane = BenchLane::new(from.namespace.into(), vec![to], vec![host]);
-    super::answering(lane).map_err(|e| unsupported(format!("requests are not answered: {e}")))
+    super::answering(lane).map_err(|e| unsupported(format!("requests got no response: {e}")))
 }
 
 /// Egress by the kernel's SNAT.

@@ -57,7 +57,7 @@ fn ask(socket: &UdpSocket, query: &[u8], time: Duration) -> io::Result<LatencySt
         let len = socket.recv(&mut answer)?;
         // RCODE must be 0, and ANCOUNT 1.
         if len < 12 || answer[3] & 0x0f != 0 || answer[6..8] != [0, 1] {
-            return Err(io::Error::other("a DNS query for a container's name got an error or no record"));
+            return Err(io::Error::other("a DNS query for a container's name failed or returned no records"));
         }
         // The daemon answers the queries in order.
         latencies.extend(sent.pop_front().map(|sent| sent.elapsed().as_secs_f64() * 1e6));

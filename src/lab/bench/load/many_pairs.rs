@@ -46,7 +46,7 @@ pub(in crate::lab::bench) fn echo(pairs: &[[UdpSocket; 2]], time: Duration) -> i
 
     while sent_at.iter().any(Option::is_some) {
         if start.elapsed() > time + LOAD_TIMEOUT {
-            return Err(io::Error::other("some containers get no answer"));
+            return Err(io::Error::other("some containers got no response"));
         }
         match poll.poll(&mut events, Some(PAIR_RETRANSMIT_TIMEOUT)) {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,

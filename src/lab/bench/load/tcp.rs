@@ -92,7 +92,7 @@ pub(in crate::lab::bench) fn bulk_during<T>(
     stop.raise();
     threads.into_iter().try_for_each(join_or_panic)?;
     if bytes_after == bytes_before {
-        return Err(io::Error::other("not a single byte arrived"));
+        return Err(io::Error::other("no data was received"));
     }
 
     let bytes = (bytes_after - bytes_before) as f64;

@@ -24,18 +24,18 @@ pub(super) const SITUATIONS: &[Situation] = &[
     Situation::new("datagram or ping for which the host has no route", EGRESS, |s| {
         no_route(s, |error| describe(s, &Received { bytes: Vec::new(), ..error }))
     }),
-    Situation::new("payload in an ICMP error of the host itself", EGRESS, |s| {
-        no_route(s, |error| if error.bytes.ends_with(b"payload") { "quoted" } else { "left out" }.to_owned())
+    Situation::new("original payload in an ICMP error from the host", EGRESS, |s| {
+        no_route(s, |error| if error.bytes.ends_with(b"payload") { "included" } else { "omitted" }.to_owned())
     }),
     Situation::new("ping", EGRESS, |s| ping(s, PEER, 56, true)),
     Situation::new("ping in fragments", EGRESS, |s| ping(s, PEER, 20_000, false)).alone(),
     Situation::new("ping with DF above the path's MTU", EGRESS, |s| ping(s, BEHIND_NARROW_PATH[3], 1350, true)),
     Situation::new("ping without DF above the path's MTU", EGRESS, |s| ping(s, BEHIND_NARROW_PATH[4], 1350, false))
         .only_v4(),
-    Situation::new("ping of more than 32 KB", EGRESS, huge_ping).alone(),
-    Situation::new("identifier of a ping", EGRESS, identifier),
+    Situation::new("ping larger than 32 KB", EGRESS, huge_ping).alone(),
+    Situation::new("ping identifier", EGRESS, identifier),
     Situation::new("ICMP timestamp request", EGRESS, timestamp).only_v4(),
-    Situation::new("protocols other than TCP, UDP and ICMP", EGRESS, other_protocol),
+    Situation::new("packet that is not TCP, UDP or ICMP", EGRESS, other_protocol),
 ];
 
 fn datagram_socket(s: &Scene<'_>) -> Socket {

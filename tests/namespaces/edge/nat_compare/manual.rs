@@ -2,7 +2,7 @@
 
 use super::scene::{Path, Variant};
 
-const TABLE_HEADER: &str = "| situation | kernel's NAT | vxmesh | reason |";
+const TABLE_HEADER: &str = "| situation | kernel NAT | vxmesh | reason |";
 
 /// What one run has observed in each lab. `None` if it has not come to an end.
 pub(super) struct Comparison {

@@ -17,17 +17,17 @@ use super::sockets::{End, MARKS, errno, kept, listen, tcp};
 
 pub(super) const SITUATIONS: &[Situation] = &[
     Situation::new("address of a TCP client", BOTH, |s| s.owner(seen_client(s, s.client_port()).ip())),
-    Situation::new("source port of TCP", BOTH, ephemeral_port),
-    Situation::new("source port of TCP outside the host's ephemeral ports", BOTH, |s| {
+    Situation::new("TCP source port", BOTH, ephemeral_port),
+    Situation::new("TCP source port outside the host's ephemeral range", BOTH, |s| {
         kept(seen_client(s, s.client_port()).port() == s.client_port())
     }),
-    Situation::new("source port of TCP below 1024", EGRESS, |s| {
+    Situation::new("TCP source port below 1024", EGRESS, |s| {
         let port = 700 + u16::from(s.v6);
         kept(seen_client(s, port).port() == port)
     }),
     Situation::new("simultaneous open", EGRESS, simultaneous_open),
     Situation::new("SYN to a port that a connection is mapped to", EGRESS, unsolicited_syn),
-    Situation::new("client's address when a container calls a published TCP port", INGRESS, hairpin),
+    Situation::new("client address when a container connects to a published TCP port", INGRESS, hairpin),
     Situation::new("connection to the host's own address", EGRESS, call_host),
     Situation::new("connection to a port where nothing listens", BOTH, closed_port),
     Situation::new("connection from the port of one that was given up", EGRESS, call_given_up),
@@ -40,10 +40,10 @@ pub(super) const SITUATIONS: &[Situation] = &[
     Situation::new("data to a peer that has closed", BOTH, |s| each_end(s, write_after_close)),
     Situation::new("data to a peer that has lost the connection", BOTH, |s| each_end(s, write_after_reboot)),
     Situation::new("urgent data", BOTH, |s| each_end(s, urgent_data)),
-    Situation::new("data to a peer that has died", BOTH, data_to_dead_peer),
+    Situation::new("data sent to a dead peer", BOTH, data_to_dead_peer),
     Situation::new("a container's keepalives to a peer that has died", BOTH, keepalives_to_dead_peer),
-    Situation::new("TTL and DSCP of TCP", BOTH, syn_header),
-    Situation::new("SYN whose TTL ends on the way", EGRESS, expired_syn),
+    Situation::new("TTL and DSCP of TCP packets", BOTH, syn_header),
+    Situation::new("SYN whose TTL expires in transit", EGRESS, expired_syn),
     Situation::new("SYN that a router rejects", EGRESS, |s| {
         rejected(s, REJECT_CODES[usize::from(s.v6)].iter().copied().filter(|code| *code != 2))
     })

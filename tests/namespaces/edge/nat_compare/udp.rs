@@ -13,19 +13,19 @@ use support::wait_until;
 
 pub(super) const SITUATIONS: &[Situation] = &[
     Situation::new("address of a UDP client", BOTH, |s| s.owner(exchange(s).2.ip())),
-    Situation::new("source port of UDP", BOTH, ephemeral_port),
-    Situation::new("source port of UDP outside the host's ephemeral ports", BOTH, |s| {
+    Situation::new("UDP source port", BOTH, ephemeral_port),
+    Situation::new("UDP source port outside the host's ephemeral range", BOTH, |s| {
         kept(exchange(s).2.port() == s.client_port())
     }),
     Situation::new("one UDP port with two peers", EGRESS, two_peers),
     Situation::new("two containers with one UDP port", EGRESS, two_containers),
     Situation::new("UDP that a container begins from its published port", INGRESS, from_published_port),
-    Situation::new("stranger's datagram to a mapped port, in the container", EGRESS, filtering),
-    Situation::new("stranger's datagram to a mapped port, at the stranger", EGRESS, filtered_stranger),
-    Situation::new("TFTP server's answer from another port", EGRESS, tftp),
-    Situation::new("client's address when a container calls a published UDP port", INGRESS, hairpin),
+    Situation::new("unsolicited datagram to a mapped port, as seen by the container", EGRESS, filtering),
+    Situation::new("unsolicited datagram to a mapped port, as seen by its sender", EGRESS, filtered_stranger),
+    Situation::new("TFTP reply from a different port", EGRESS, tftp),
+    Situation::new("client address when a container sends to a published UDP port", INGRESS, hairpin),
     Situation::new("empty, large and fragmented datagrams", BOTH, sizes).alone(),
-    Situation::new("fragments out of order", BOTH, reversed_fragments).only_v4(),
+    Situation::new("datagram with out-of-order fragments", BOTH, reversed_fragments).only_v4(),
     Situation::new("DSCP and ECN of UDP", BOTH, |s| {
         both_ways(s, |socket| socket.set_marks(MARKS), |datagram| kept(datagram.marks == MARKS))
     }),
@@ -34,7 +34,7 @@ pub(super) const SITUATIONS: &[Situation] = &[
     }),
     Situation::new("datagram with DF above the path's MTU", EGRESS, |s| narrow_path(s, 1, true)),
     Situation::new("datagram without DF above the path's MTU", EGRESS, |s| narrow_path(s, 2, false)).only_v4(),
-    Situation::new("datagram with DF above the container's MTU", INGRESS, above_container_mtu),
+    Situation::new("DF datagram larger than the container's MTU", INGRESS, above_container_mtu),
     Situation::new("burst of datagrams", &[Path::Egress, Path::Container], burst).alone(),
 ];
 

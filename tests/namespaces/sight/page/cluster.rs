@@ -93,7 +93,7 @@ mod long {
         });
 
         browser.open(&format!("{}#from=gateway&to=storefront", served.url));
-        browser.wait_text("#steps", "gateway-1 stands for service gateway");
+        browser.wait_text("#steps", "using gateway-1 for service gateway");
         assert_eq!(browser.complaints(), [Value::Null; 0]);
     }
 

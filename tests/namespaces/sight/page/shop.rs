@@ -257,7 +257,7 @@ mod long {
         browser.wait_text("#summary", "3 hosts, 30 containers");
         browser.wait_text("#links li", "backup → files:873");
         browser.wait_text("#refused", "6 times by agent-1, agent-2 and 4 more");
-        browser.wait_text("#refused", "the host keeps this destination closed");
+        browser.wait_text("#refused", "the host blocks this destination");
         browser.wait_text("#map", "outside");
         browser.picture("light");
         // What is on the screen stays, however long the rest takes.

@@ -56,8 +56,8 @@ pub struct ScaleFigures {
 impl ScaleFigures {
     /// The table's header.
     pub const HEAD: &str = "\
-| hosts | endpoints | memory of a host | sent each second, idle (gossip, sync) | with 15 changes a second | a new \
-endpoint is known everywhere (median, p99) | a host catches up with | answer to a join | first sync | all entries |
+| hosts | endpoints | memory per host | sent per second, idle (gossip, sync) | with 15 changes per second | new \
+endpoint known everywhere (median, p99) | catch-up traffic | join response | first sync | all entries |
 | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |
 ";
 

@@ -76,7 +76,7 @@ fn the_budget_grows_with_the_members_unless_one_runs_an_earlier_version() {
     let old = identity(2).sign_entry(EntryKey::Node(id(2)), EntryVersion(201), Some(node_of_release("0.2.0")));
     replica.accept(id(2), vec![old]);
     let refusal = try_write(&mut replica, endpoint_key(1, 2), Some(endpoint(1))).unwrap_err();
-    assert!(refusal.ends_with("before vxmesh 0.3 hold: upgrade n"), "{refusal}");
+    assert!(refusal.ends_with("older than vxmesh 0.3: upgrade n"), "{refusal}");
     assert_eq!(replica.endpoints().count(), 119 * 30 + 2, "nothing gives way because the level falls");
 }
 

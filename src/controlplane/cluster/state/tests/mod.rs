@@ -381,10 +381,10 @@ fn only_who_says_who_it_is_is_admitted() {
     };
     let forged = SignedEntry { author: newcomer, key: EntryKey::Node(newcomer), ..of(8, 8) };
     for (entries, part) in [
-        (Vec::new(), "lacks the node entry"),
-        (vec![of(8, 8)], "lacks the node entry"),
+        (Vec::new(), "is missing the sender's node entry"),
+        (vec![of(8, 8)], "is missing the sender's node entry"),
         (vec![forged], "is invalid"),
-        (vec![of(7, 1)], "n1 is a member already"),
+        (vec![of(7, 1)], "n1 is already a member"),
     ] {
         let join = RpcRequest::Join { exchange, entries };
         let RpcResponse::Refused(why) = mesh.hosts[0].admit(now, newcomer, join) else { panic!() };

@@ -207,7 +207,7 @@ fn a_removal_that_may_have_been_decided_blocks_until_the_cluster_is_recovered() 
     mesh.cut = [2, 3].into();
     mesh.run(20_000);
     let why = remove(&mut mesh, 0, &[3]).unwrap_err();
-    assert!(why.contains("still hears from n4") && why.contains("cluster recover"), "{why}");
+    assert!(why.contains("can still reach n4") && why.contains("cluster recover"), "{why}");
     let now = mesh.now;
     assert_eq!(mesh.hosts[0].recover(now), Ok([id(2), id(3)].into()));
 }
@@ -432,7 +432,7 @@ fn two_hosts_remove_at_once() {
     mesh.hosts[0].remove(now, vec![id(3)]).unwrap();
     mesh.hosts[1].remove(now, vec![id(4), id(3)]).unwrap();
     let again = mesh.hosts[1].remove(now, vec![id(4)]).unwrap_err();
-    assert!(again.contains("under way"), "{again}");
+    assert!(again.contains("in progress"), "{again}");
     mesh.run(10_000);
     assert_eq!(mesh.removals, [Ok(()), Ok(())]);
     for n in 0..3 {

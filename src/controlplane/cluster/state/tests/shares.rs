@@ -60,7 +60,7 @@ fn a_share_is_given_once_and_not_lost_with_its_answer() {
     assert_eq!(mesh.check(POOL), 256);
     assert_eq!(mesh.owned(0, 0, POOL).unwrap().ranges.count(), 3, "the reserved addresses");
     let RpcResponse::Refused(why) = ask(&mut mesh, 2) else { panic!() };
-    assert!(why.contains("no free part"), "{why}");
+    assert!(why.contains("nothing free"), "{why}");
 }
 
 #[test]

@@ -125,7 +125,7 @@ fn a_primary_key_that_is_missing_is_named() {
     world.add(2, offer(CipherBackend::Ring), 1);
     world.run(seconds(1));
     let trouble = world.report(1, 2).trouble.unwrap();
-    assert!(trouble.contains("does not have key 8 of the cluster's ring"), "{trouble}");
+    assert!(trouble.contains("does not have key 8 of the cluster's key ring"), "{trouble}");
 }
 
 #[test]
@@ -205,8 +205,8 @@ fn without_a_common_cipher_both_say_so() {
     assert_eq!(suite, None);
     assert_eq!(world.send(1, 2, b"more"), Err(DropReason::NoSession));
     for (n, other, sentence) in [
-        (1, 2, "192.0.2.2 takes ChaCha20-Poly1305 and this host takes AES-256-GCM"),
-        (2, 1, "192.0.2.1 takes AES-256-GCM and this host takes ChaCha20-Poly1305"),
+        (1, 2, "192.0.2.2 supports ChaCha20-Poly1305 and this host supports AES-256-GCM"),
+        (2, 1, "192.0.2.1 supports AES-256-GCM and this host supports ChaCha20-Poly1305"),
     ] {
         let report = world.report(n, other);
         let trouble = report.trouble.unwrap();
@@ -217,7 +217,7 @@ fn without_a_common_cipher_both_say_so() {
     let before = world.count(sealed::INITIATION);
     world.run(seconds(600));
     assert!(world.count(sealed::INITIATION) - before < 100, "at a slow pace");
-    assert!(world.report(1, 2).trouble.unwrap().contains("takes"), "and it is still said");
+    assert!(world.report(1, 2).trouble.unwrap().contains("supports"), "and it is still said");
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn of_two_with_one_vtep_none_is_sealed_for() {
     assert_eq!(world.send(1, 2, b"whose"), Err(DropReason::NoSession));
     for n in [2, 3] {
         let trouble = world.report(1, n).trouble.unwrap();
-        assert!(trouble.contains("another member claims the VTEP 192.0.2.2"), "{trouble}");
+        assert!(trouble.contains("two members claim the same VTEP (192.0.2.2)"), "{trouble}");
     }
     world.run(seconds(30));
     assert_eq!(world.send(1, 2, b"whose"), Err(DropReason::NoSession), "nor when it begins");

@@ -107,10 +107,10 @@ fn a_port_of_another_service_is_refused() {
     let other = shown(sent(spec("db", &[port(8080, 1, "tcp")]), &[]).unwrap());
     let ports = [port(8080, 80, "tcp")];
     let refused = sent(spec("web", &ports), std::slice::from_ref(&other)).unwrap_err();
-    assert_eq!(refused, "port 8080/tcp is published by service db already: choose another");
+    assert_eq!(refused, "port 8080/tcp is already published by service db: choose another");
     assert!(sent(spec("db", &ports), &[other]).is_ok());
     let twice = [port(8080, 80, "tcp"), port(8080, 81, "tcp")];
-    assert!(sent(spec("web", &twice), &[]).unwrap_err().contains("by service web already"));
+    assert!(sent(spec("web", &twice), &[]).unwrap_err().contains("already published by service web:"));
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn ports_that_stay_with_docker_avoid_those_in_labels() {
     let services = [shop, admin];
 
     let refused = number_in_place(&mut spec("admin", &[port(8080, 80, "tcp")]), &services).unwrap_err();
-    assert!(refused.1.contains("by service shop already"), "{}", refused.1);
+    assert!(refused.1.contains("already published by service shop:"), "{}", refused.1);
 
     let mut grown = spec("admin", &[port(0, 80, "tcp"), port(0, 90, "tcp"), port(8080, 53, "udp")]);
     number_in_place(&mut grown, &services).unwrap();
