@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use mio::{Events, Poll};
 
-use super::poll_rule::{BUSY_POLL_WINDOW, PollRule, TurnTraffic, WaitOutcome};
+use super::poll_rule::{BUSY_POLL_WINDOW, PollRule, TurnTraffic, Wait};
 
 /// If `yield_now` takes longer than this, the CPU is contended.
 const MAX_YIELD_TIME: Duration = Duration::from_millis(1);
@@ -76,49 +76,40 @@ impl BusyPoll {
         self.review_contention(start, HostIdleTime::read);
 
         events.clear();
-        let outcome_of_spin = if self.may_spin() { self.spin(poll, events, start, timeout)? } else { None };
+        let has_spun = self.may_spin() && self.spin(poll, events, start, timeout)?;
         if events.is_empty() {
             let left = timeout.map(|timeout| timeout.saturating_sub(start.elapsed()));
             poll.poll(events, left)?;
         }
 
-        let is_short = !events.is_empty() && start.elapsed() <= BUSY_POLL_WINDOW;
-        let by_length = if is_short { WaitOutcome::Short } else { WaitOutcome::Long };
-        self.rule.record_wait(outcome_of_spin.unwrap_or(by_length));
+        self.rule.record_wait(Wait { length: start.elapsed(), has_events: !events.is_empty(), has_spun });
         Ok(())
     }
 
-    /// Polls for up to [`BUSY_POLL_WINDOW`]. Returns `None` if that has not shown whether polling pays: the events were
-    /// there already, a timer has cut the poll short, or other threads have had the CPU meanwhile.
+    /// Polls until there are events, for up to [`BUSY_POLL_WINDOW`]. Returns `false` if they were there already.
     fn spin(
         &mut self,
         poll: &mut Poll,
         events: &mut Events,
         start: Instant,
         timeout: Option<Duration>,
-    ) -> io::Result<Option<WaitOutcome>> {
-        poll.poll(events, Some(Duration::ZERO))?;
-        if !events.is_empty() {
-            return Ok(None);
-        }
-
+    ) -> io::Result<bool> {
         let limit = timeout.unwrap_or(BUSY_POLL_WINDOW).min(BUSY_POLL_WINDOW);
         let mut before = start;
-        while before - start < limit {
+        let mut has_spun = false;
+        while before - start < limit && self.contention.is_none() {
+            poll.poll(events, Some(Duration::ZERO))?;
+            if !events.is_empty() {
+                break;
+            }
+
             thread::yield_now();
             let now = Instant::now();
             self.record_yield_time(now, now - before);
             before = now;
-            if self.contention.is_some() {
-                return Ok(None);
-            }
-
-            poll.poll(events, Some(Duration::ZERO))?;
-            if !events.is_empty() {
-                return Ok((now - start <= BUSY_POLL_WINDOW).then_some(WaitOutcome::Hit));
-            }
+            has_spun = true;
         }
-        Ok((limit == BUSY_POLL_WINDOW).then_some(WaitOutcome::Miss))
+        Ok(has_spun)
     }
 
     fn may_spin(&self) -> bool {
@@ -150,7 +141,7 @@ mod tests {
 
     fn after_a_short_wait() -> BusyPoll {
         let mut busy_poll = BusyPoll::new(true);
-        busy_poll.rule.record_wait(WaitOutcome::Short);
+        busy_poll.rule.record_wait(Wait { length: Duration::ZERO, has_events: true, has_spun: false });
         busy_poll
     }
 
@@ -185,8 +176,8 @@ mod tests {
         for (close, is_enabled) in [(true, true), (false, true), (true, false)] {
             // Something else may send this thread to sleep, but not each time.
             let awake = (0..20).any(|_| {
-                let mut busy_poll = BusyPoll::new(is_enabled);
-                busy_poll.rule.record_wait(if close { WaitOutcome::Short } else { WaitOutcome::Long });
+                let mut busy_poll = if close { after_a_short_wait() } else { BusyPoll::new(true) };
+                busy_poll.is_enabled = is_enabled;
                 let before = sleeps();
                 busy_poll.wait(&mut poll, &mut events, Some(BUSY_POLL_WINDOW / 2)).unwrap();
                 sleeps() == before
@@ -201,13 +192,10 @@ mod tests {
         let waker = Waker::new(poll.registry(), Token(7)).unwrap();
         let mut busy_poll = after_a_short_wait();
         waker.wake().unwrap();
-        busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap();
+        assert!(!busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap(), "it was there already");
         assert_eq!(events.iter().map(|e| e.token()).collect::<Vec<_>>(), [Token(7)]);
-
-        // On a busy machine, the poll ends early and proves nothing.
-        let outcome = busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap();
+        assert!(busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap());
         assert!(events.is_empty());
-        assert_eq!(outcome, busy_poll.contention.is_none().then_some(WaitOutcome::Miss));
     }
 
     #[test]

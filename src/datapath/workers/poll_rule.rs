@@ -1,6 +1,6 @@
 //! Decides whether a worker polls for the next frame, or sleeps. This is a pure function of what it has seen.
 //!
-//! Polling saves a wake-up, and burns CPU time for as long as the wait lasts. That is worth it only if all of these hold:
+//! Polling saves a wake-up, and burns CPU time for as long as the wait lasts. That is worth it only if:
 //!
 //! 1. **The last wait was short.**
 //! 2. **Somebody is waiting.** In a request/response exchange, each saved wake-up makes the next request come sooner. A
@@ -23,11 +23,13 @@ const STREAM_TURNS: u8 = 3;
 /// A turn with this many packets or bytes is a full batch. At 1 Gbit/s, half as many bytes arrive within the window.
 const FULL_BATCH: TrafficVolume = TrafficVolume { packets: 16, bytes: 24 << 10 };
 
+/// A poll whose wait ends this soon does not count as in vain: the peer may be that slow only while it sleeps too.
+const MAX_NEAR_MISS: Duration = Duration::from_micros(200);
 /// What a poll in vain adds to the debt. Each successful poll takes 1 off.
 const DEBT_PER_MISS: u8 = 2;
 /// At this debt, each poll in vain starts a pause.
 const MAX_DEBT: u8 = 16;
-/// The length of a pause, in waits that would otherwise have polled. The poll after it tests whether polling pays again.
+/// The length of a pause, in waits that would otherwise have polled. The next poll tests whether polling pays again.
 const PAUSE_WAITS: u8 = 31;
 
 /// What a shard's TAPs have carried in one turn.
@@ -65,17 +67,14 @@ fn is_bare_ack(&ObservedFrame { frame, view, volume, .. }: &ObservedFrame) -> bo
         && frame.get(view.l4 + tcp::FLAGS).is_some_and(|flags| flags & tcp::SYN == 0)
 }
 
-/// How a wait for events has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WaitOutcome {
-    /// The worker polled, and an event came: it has saved a wake-up.
-    Hit,
-    /// The worker polled for the whole window in vain.
-    Miss,
-    /// An event came within the window, but not thanks to polling: the worker slept, or it was there already.
-    Short,
-    /// The worker slept for longer than the window, or a timer ended the wait.
-    Long,
+/// A wait for events that has ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Wait {
+    pub(super) length: Duration,
+    /// Otherwise, a timer has ended it.
+    pub(super) has_events: bool,
+    /// Whether the worker polled, and the events were not there already.
+    pub(super) has_spun: bool,
 }
 
 /// A worker's recent history.
@@ -102,28 +101,154 @@ impl PollRule {
 
     /// Takes in a turn. One with only acknowledgements or timers changes nothing.
     pub(super) fn record_turn(&mut self, traffic: TurnTraffic) {
-        if traffic.has_reply || traffic.is_full_batch() {
+        if traffic.is_full_batch() {
+            // A poll in vain costs little beside such a batch. Often it has only yielded to the sender or the receiver.
+            *self = PollRule { last_wait_was_short: self.last_wait_was_short, ..PollRule::default() };
+        } else if traffic.has_reply {
             self.one_way_turns = 0;
         } else if traffic.has_data {
             self.one_way_turns = self.one_way_turns.saturating_add(1);
         }
     }
 
-    pub(super) fn record_wait(&mut self, outcome: WaitOutcome) {
+    pub(super) fn record_wait(&mut self, wait: Wait) {
         if self.is_somebody_waiting() {
             self.waits_to_skip = self.waits_to_skip.saturating_sub(1);
         }
-        self.last_wait_was_short = matches!(outcome, WaitOutcome::Hit | WaitOutcome::Short);
+        self.last_wait_was_short = wait.has_events && wait.length <= BUSY_POLL_WINDOW;
 
-        match outcome {
-            WaitOutcome::Hit => self.debt = self.debt.saturating_sub(1),
-            WaitOutcome::Miss => {
-                self.debt = (self.debt + DEBT_PER_MISS).min(MAX_DEBT);
-                if self.debt == MAX_DEBT {
-                    self.waits_to_skip = PAUSE_WAITS;
+        if !wait.has_spun {
+            return;
+        }
+        if self.last_wait_was_short {
+            self.debt = self.debt.saturating_sub(1);
+        } else if wait.length > MAX_NEAR_MISS {
+            self.debt = (self.debt + DEBT_PER_MISS).min(MAX_DEBT);
+            if self.debt == MAX_DEBT {
+                self.waits_to_skip = PAUSE_WAITS;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::plan::PortId;
+    use crate::wire::frame::View;
+    use crate::wire::testing::{Packet, Sum, flag};
+
+    // Recorded at a worker on two Xeon cores, as `replay` reads them.
+
+    /// The receiver of 10,000 datagrams a second.
+    const UDP_STREAM: &str = "<1200 87 <1200 86 <1200 57 <1200 99 <1200 69 <1200 88 <1200 87 <1200 100 <1200 107";
+    /// The receiver of a TCP stream over a link of 100 Mbit/s. Each acknowledgement is there as soon as it is caused.
+    const TCP_DOWNLOAD: &str = "<1398 46 <1398 2 >0 103 <1398 86 <1398 2 >0 81 <1398 124 <1398 2 >0 2 <1398 96 \
+                                <1398 2 >0 85 <1398 96 <1398 2 >0 88";
+    /// The sender of that stream.
+    const TCP_UPLOAD: &str = "<0 2 >13980 211 <0 256 <0 134 <0 292 <0 139 <0 2 >13980 188 <0 663 <0 73 <0 17 <0 205";
+    /// The server of 3,000 requests a second.
+    const PACED_REQUESTS: &str = "<100 19 >100 249 <100 20 >100 235 <100 28 >100 244 <100 31 >100 216 <100 20 >100 224";
+    /// The server of a client that sends each request as soon as it has the last response.
+    const PING_PONG: &str = "<1 12 >1 43 <1 11 >1 39 <1 10 >1 42 <1 11 >1 54 <1 24 >1 53 <1 9 >1 89";
+    /// The same with responses of 64 KiB.
+    const LONG_RESPONSES: &str = "<1 20 >65536 108 <1 44 >65536 79 <1 12 >65536 280 <1 19 >65536 790 <1 30 >65536 71";
+    /// The receiver of a stream with a window of 256 KiB.
+    const BULK: &str = "<72016 2 <190128 60 >0 161 <72016 2 <190128 78 >0 178 <72016 1 <190128 62 >0 161";
+
+    /// A wait below this finds its events with the first poll.
+    const IMMEDIATE: Duration = Duration::from_micros(5);
+
+    /// A worker with one TAP.
+    struct Replay {
+        rule: PollRule,
+        data_direction: TapDirection,
+    }
+
+    impl Replay {
+        fn new() -> Replay {
+            Replay { rule: PollRule::default(), data_direction: TapDirection::Sent }
+        }
+
+        fn turn(&mut self, way: TapDirection, flags: u8, bytes: usize) {
+            let frame = Packet { flags, ..Packet::tcp(b"") }.build(Sum::Complete);
+            let view = &View::parse(&frame).unwrap();
+            let volume = TrafficVolume::new(bytes.div_ceil(1398).max(1), bytes);
+
+            let mut traffic = TurnTraffic::default();
+            traffic.add(
+                &ObservedFrame { port: PortId::FIRST, way, frame: &frame, view, volume },
+                &mut self.data_direction,
+            );
+            self.rule.record_turn(traffic);
+        }
+
+        /// Plays a pattern `times` times. `<100` is a turn that gives the container 100 bytes, `>0` one that reads an
+        /// acknowledgement from it, and a number is a wait in microseconds.
+        ///
+        /// Returns the share of the chances to poll, which are the waits after a short one, that the worker has taken.
+        fn replay(&mut self, pattern: &str, times: usize) -> f64 {
+            let (mut chances, mut polls) = (0, 0);
+            for step in (0..times).flat_map(|_| pattern.split_whitespace()) {
+                match step.split_at(1) {
+                    ("<", bytes) => self.turn(TapDirection::Received, flag::ACK, bytes.parse().unwrap()),
+                    (">", bytes) => self.turn(TapDirection::Sent, flag::ACK, bytes.parse().unwrap()),
+                    _ => {
+                        let length = Duration::from_micros(step.parse().unwrap());
+                        let is_polling = self.rule.should_poll();
+                        chances += u32::from(self.rule.last_wait_was_short);
+                        polls += u32::from(is_polling);
+                        let has_spun = is_polling && length > IMMEDIATE;
+                        self.rule.record_wait(Wait { length, has_events: true, has_spun });
+                    }
                 }
             }
-            WaitOutcome::Short | WaitOutcome::Long => {}
+            f64::from(polls) / f64::from(chances)
+        }
+    }
+
+    #[test]
+    fn a_stream_is_not_polled_for() {
+        for pattern in [UDP_STREAM, TCP_DOWNLOAD, TCP_UPLOAD] {
+            let mut worker = Replay::new();
+            worker.replay(pattern, 2);
+            assert_eq!(worker.replay(pattern, 100), 0.0, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn a_client_that_pauses_between_requests_is_seldom_polled_for() {
+        let share = Replay::new().replay(PACED_REQUESTS, 200);
+        assert!(0.0 < share && share < 0.05, "{share}");
+    }
+
+    #[test]
+    fn whoever_waits_is_polled_for_after_each_short_wait() {
+        // A response in three writes, and a peer that is just too slow while it sleeps itself.
+        let in_parts = "<80 20 >200 8 >4000 8 >100 60";
+        let near_misses = "<1 20 >1 130";
+        for pattern in [PING_PONG, LONG_RESPONSES, BULK, in_parts, near_misses] {
+            assert_eq!(Replay::new().replay(pattern, 100), 1.0, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn polling_resumes_when_somebody_waits_again() {
+        for before in [UDP_STREAM, TCP_DOWNLOAD, PACED_REQUESTS] {
+            let mut worker = Replay::new();
+            worker.replay(before, 100);
+            worker.replay(PING_PONG, 3);
+            assert_eq!(worker.replay(PING_PONG, 100), 1.0, "after {before}");
+        }
+    }
+
+    #[test]
+    fn a_syn_awaits_its_answer_and_an_acknowledgement_does_not() {
+        for (flags, is_awaited) in [(flag::SYN, true), (flag::ACK, false)] {
+            let mut worker = Replay::new();
+            worker.replay("<1398 80", 10);
+            worker.turn(TapDirection::Sent, flags, 0);
+            assert_eq!(worker.rule.should_poll(), is_awaited);
         }
     }
 }

@@ -20,7 +20,7 @@ use super::third_party::unsupported;
 
 const BUSY_LOOPS_PER_CORE: usize = 4;
 const NICE_OF_HIGHEST_WEIGHT: i32 = -20;
-/// With the kernel's timer slack of 50 µs, a datagram comes just often enough to keep a worker polling.
+/// With the kernel's timer slack of 50 µs, the gaps between datagrams are just short enough for polling.
 const TRICKLE_PAUSE: Duration = Duration::from_micros(10);
 /// The receiver stops after a silence of this length.
 const SINK_TIMEOUT: Duration = Duration::from_millis(50);
