@@ -97,6 +97,18 @@ fn assert_is_the_story(text: &str) {
     assert!(typed.status.success(), "{next}: {typed:?}");
 }
 
+/// Compares the headings and the checks' names. Their results vary.
+fn assert_has_the_excerpt_of_the_readme(text: &str) {
+    let readme = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).unwrap();
+    let (_, rest) = readme.split_once("```plain\n").unwrap();
+    let (excerpt, _) = rest.split_once("```").unwrap();
+
+    for line in excerpt.lines() {
+        let without_result = line.trim_start().split("  ").next().unwrap();
+        assert!(text.contains(without_result), "{line:?} in\n{text}");
+    }
+}
+
 #[test]
 fn passes_and_leaves_nothing() {
     need!(root());
@@ -107,6 +119,7 @@ fn passes_and_leaves_nothing() {
     assert!(output.status.success(), "{text}");
     assert!(text.contains(" checks passed, 0 failed"), "{text}");
     assert_is_the_story(&text);
+    assert_has_the_excerpt_of_the_readme(&text);
     assert!(!text.contains('\x1b'), "colours in a pipe");
     no_process_is_left(directory.path());
     assert!(is_empty(&directory));
