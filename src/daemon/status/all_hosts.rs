@@ -182,6 +182,6 @@ mod tests {
             HostProblems::read(&json!({"problems": problems, "left_out": usize::MAX}).to_string())
         };
         assert_eq!(read(1000).unwrap().problems.len(), 100);
-        assert!(read(2000).unwrap_err().contains("more than 65536 bytes"));
+        assert!(read(2000).unwrap_err().contains("larger than 65536 bytes"));
     }
 }

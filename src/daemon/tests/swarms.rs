@@ -18,12 +18,12 @@ async fn status_names_a_full_network_and_hosts_that_ignore_prefer_local() {
     let creator = control.clone();
     let network = blocking(move || creator.provide_network(&new, [1; 32])).await.unwrap().id;
     for n in 2..7 {
-        assert!(!says("network tiny uses"));
+        assert!(!says("network tiny is using"));
         let request = ServiceCreate { name: format!("web{n}"), ..Default::default() };
         let service = ServiceRecord { prefer_local: true, ..request.record(Id([n; 32]), String::new(), vec![network]) };
         control.provide_service(&service, &[(network, [IpAddr::from([10, 44, 0, n])].into())].into()).unwrap();
     }
-    assert!(says("network tiny uses 5 of its 5 addresses") && !says("prefer-local"));
+    assert!(says("network tiny is using 5 of its 5 addresses") && !says("prefer-local"));
     control.change_nowait(|state| {
         let machine = &mut state.node.machine;
         machine.describe(NodeBody { program: "0.3.0".into(), ..machine.own().clone() });

@@ -78,7 +78,7 @@ impl KernelFeature {
     pub fn fallback(self) -> &'static str {
         match self {
             KernelFeature::ReuseportSteering => "workers pass received datagrams to each other",
-            KernelFeature::SocketDrops => "drops at a full VXLAN socket are not counted",
+            KernelFeature::SocketDrops => "VXLAN socket overflows are not counted",
             KernelFeature::UdpGso => "datagrams are sent one by one",
             KernelFeature::UdpGro => "datagrams are received one by one",
             KernelFeature::BpfQueueLimit => "a TAP queues 400 frames instead of 24 MB",

@@ -235,7 +235,7 @@ mod tests {
         write("10-flannel.conflist", r#"{"name": "cbr0"}"#);
         let said = before().unwrap();
         assert!(said.starts_with("pods will use cbr0 instead of this network"), "{said}");
-        assert!(said.contains("/10-flannel.conflist; remove it"), "{said}");
+        assert!(said.contains("/10-flannel.conflist): remove that file"), "{said}");
         fs::remove_file(directory.path().join("10-flannel.conflist")).unwrap();
         write(&file_of("blue"), r#"{"name": "blue"}"#);
         assert!(before().unwrap().starts_with("pods will use blue"));

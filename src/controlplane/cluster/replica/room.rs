@@ -118,12 +118,12 @@ impl Replica {
         let taken = format!("use {} of {} MB", rounded_megabytes(used), rounded_megabytes(room));
         match limit {
             WriteLimit::Pool => format!(
-                "entries beyond the per-host quota {taken} (the largest user is {}): remove unused networks and \
+                "entries beyond the per-host quota {taken} ({} uses the most): remove unused networks and \
                  services, shorten their labels, or spread containers over more hosts",
                 self.heaviest_author_name(self.budget.share)
             ),
             WriteLimit::Total => format!(
-                "the entries of all hosts {taken} (the largest user is {}): remove unused hosts, networks and \
+                "the entries of all hosts {taken} ({} uses the most): remove unused hosts, networks and \
                  containers, or set up a second cluster",
                 self.heaviest_author_name(0)
             ),

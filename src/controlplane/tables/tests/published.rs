@@ -156,7 +156,10 @@ fn the_older_of_two_has_a_port() {
         put(&mut tables, ServiceRecord { published: port.to_vec(), ..service(n, name) }, &[vip]);
         join(&mut tables, n + 10, n);
     }
-    assert_eq!(port_states(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080", "service old has it",]);
+    assert_eq!(
+        port_states(&mut tables),
+        ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080", "it is in use by service old"]
+    );
 }
 
 /// The container `n` of another host, which publishes a port.

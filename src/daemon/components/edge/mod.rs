@@ -335,7 +335,7 @@ impl EdgeSupervisor {
 
         match reason {
             DropReason::GuardIp | DropReason::GuardArp | DropReason::GuardNd => {
-                let why = "dropping a container's packets from an unassigned address: see attach --allow-address";
+                let why = "dropping packets with an unassigned source address: see attach --allow-address";
                 tracing::info!(endpoint = endpoint.name, %address, "{why}");
             }
             DropReason::EdgeFull => self.shared.record_incident(codes::egress_quota(&endpoint.name)),

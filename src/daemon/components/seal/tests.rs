@@ -295,5 +295,5 @@ fn a_ledger_is_shown_and_what_it_must_not_say_is_a_warning() {
     assert_eq!((shown.clear_sent, shown.clear_accepted), (4, 5));
     let warned: Vec<_> = view::warnings(&lab.tables).collect();
     assert_eq!(warned[0].object.as_deref(), Some("net1"));
-    assert!(warned[0].what.contains("4 datagrams"), "{warned:?}");
+    assert!(warned[0].what.contains("4 outgoing datagrams"), "{warned:?}");
 }

@@ -164,7 +164,7 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("job_hangs", "job", "routes"),
     ("job_hangs", "harm", "container routes are not updated"),
     ("tables_nearly_full", "warning", "the cluster's tables are 85 % full, because the entries of all hosts use 425 of \
-        500 MB (the largest user is host-b): remove unused hosts, networks and containers, or set up a second cluster"),
+        500 MB (host-b uses the most): remove unused hosts, networks and containers, or set up a second cluster"),
     ("relay_full", "limit", "256 open connections"),
     ("metrics_port_closed", "address", "192.0.2.1:9105"),
     ("metrics_port_closed", "why", "Address already in use (os error 98)"),

@@ -271,7 +271,7 @@ fn of_two_with_one_key_none_is_sealed_for() {
     world.run(seconds(5));
     for n in [2, 3, 4] {
         assert_eq!(world.report(1, n).session, None);
-        assert!(world.report(1, n).trouble.unwrap().contains("claims"));
+        assert!(world.report(1, n).trouble.unwrap().contains("two members claim"));
         assert_eq!(world.send(1, n, b"whose"), Err(DropReason::NoSession));
     }
 }
