@@ -21,9 +21,12 @@ const STALL_WINDOW: Duration = Duration::from_secs(1);
 /// Writes may keep the worker for this long in one turn.
 const MAX_WRITE_TIME_PER_TURN: Duration = Duration::from_millis(1);
 
-/// Reading the thread's CPU time costs a system call. Unless there has been a stall within [`STALL_WINDOW`], a reading
-/// may be this old.
+/// Reading the thread's CPU time costs a system call. Unless there has been a suspicious stall within
+/// [`STALL_WINDOW`], a reading may be this old.
 const MAX_CPU_READING_AGE: Duration = Duration::from_millis(5);
+/// Stalls below [`MAX_CPU_READING_AGE`] that are this far apart cannot add up to [`MAX_STALL_TIME`], so they are not
+/// suspicious. Any host preempts a write now and then, and each time would cost a second of system calls.
+const HARMLESS_STALL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The stalls of one TAP within a window.
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +64,8 @@ pub(super) struct TapWriteTimer {
     began: Now,
     /// Until then, each turn reads the CPU time.
     sample_until: Now,
+    /// When the turn of the last stall began.
+    last_stall: Option<Now>,
     slow: Vec<PortId>,
 }
 
@@ -83,10 +88,19 @@ impl TapWriteTimer {
             // On a busy host, the thread may have been preempted. Only CPU time counts against the container.
             let (reading, at) = self.reading.unwrap_or_default();
             let worked = thread_cpu_time().saturating_sub(reading + self.began.saturating_sub(at));
-            self.sample_until = self.began + took + STALL_WINDOW;
+            self.sample_if_suspicious(took);
             if stalls.record(now, took.min(worked)) {
                 self.slow.push(id);
             }
+        }
+    }
+
+    /// Has each turn read the CPU time for a while, if stalls like this one could make a container slow.
+    fn sample_if_suspicious(&mut self, took: Duration) {
+        let last_stall = self.last_stall.replace(self.began);
+        let is_frequent = last_stall.is_some_and(|at| self.began < at + HARMLESS_STALL_INTERVAL);
+        if is_frequent || took >= MAX_CPU_READING_AGE {
+            self.sample_until = self.began + took + STALL_WINDOW;
         }
     }
 
@@ -130,6 +144,19 @@ mod tests {
     fn a_big_tcp_frame_may_take_as_long_as_the_frames_that_it_replaces() {
         assert!(is_stall(STALL_THRESHOLD, 64) && is_stall(STALL_THRESHOLD, 65_549));
         assert!(!is_stall(6 * STALL_THRESHOLD, 500_000) && is_stall(7 * STALL_THRESHOLD, 500_000));
+    }
+
+    #[test]
+    fn only_long_or_frequent_stalls_have_each_turn_read_the_cpu_time() {
+        let ms = Duration::from_millis;
+        for (took, interval, is_sampling) in [(ms(4), ms(100), false), (ms(1), ms(99), true), (ms(5), ms(500), true)] {
+            let mut timer = TapWriteTimer::default();
+            for turn in 1..=3 {
+                timer.start_turn(interval * turn);
+                timer.sample_if_suspicious(took);
+            }
+            assert_eq!(timer.sample_until > timer.began, is_sampling, "{took:?} each {interval:?}");
+        }
     }
 
     #[test]
