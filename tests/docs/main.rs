@@ -44,7 +44,8 @@ support::ignore_without_root!();
 
 /// How many blocks of each page cannot run in a test. Count a new one here.
 const NOT_RUN: &[(&str, usize)] = &[
-    ("README.md", 2),
+    // The build and the installation, and an excerpt that tests/demo.rs checks.
+    ("README.md", 3),
     // Firecracker needs KVM.
     ("docs/engines/vms.md", 1),
     // A line of `--log`, an allow file, and a job for GitHub Actions.

@@ -3,8 +3,8 @@
 //! No job waits for another. One that can block has a thread of its own, outside of the pool that requests share: a
 //! hanging disk can occupy all threads of that pool.
 //!
-//! Each wake-up of an idle daemon costs more than most jobs do. So all jobs share one beat, and the thread of a job that
-//! seldom has work sleeps until it has some.
+//! Each wake-up of an idle daemon costs more than most jobs do. So all jobs share one beat, and the thread of a job
+//! that seldom has work sleeps until it has some.
 
 mod backoff;
 mod job;

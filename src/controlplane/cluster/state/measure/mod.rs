@@ -4,7 +4,7 @@
 //! | file | question | sends |
 //! | --- | --- | --- |
 //! | `sync_watch` | Do syncs fail with a member that answers datagrams? | after a failed sync |
-//! | `probes` | Does a packet of the path MTU arrive? It also sends and times the probes of the files below. | always; on an idle path, mostly short probes |
+//! | `probes` | Does a packet of the path MTU arrive? It also sends and times the probes of the files below. | always |
 //! | `path_check` | Is a direction of the data port closed? | after a missing answer |
 //! | `loss` | Which share of the round trips fails? | after a missing answer |
 //! | `rtt` | How long may an answer take, and is the path slow? | nothing |
