@@ -42,7 +42,7 @@ fn a_closed_gossip_port_is_named_by_the_join_and_on_both_hosts() {
     let hosts = [1, 2].map(|number| fabric.host(number));
     hosts[0].ok("network create red");
     fabric.close_udp(7946, Some((1, 2)));
-    let words = "UDP 7946 between";
+    let words = "UDP port 7946 is blocked between";
     let joined = try_join(&hosts[1], &hosts[0], "10.99.0.1");
     assert!(joined.ok() && joined.err.contains(words), "{joined:?}");
     wait_network("red", &[&hosts[1]]);

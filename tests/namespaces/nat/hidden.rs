@@ -143,7 +143,7 @@ fn blocked_udp_and_the_lack_of_a_public_member_are_named() {
     let (mut server, router) = (internet.host(1), internet.router(2, NatKind::TcpOnly));
     let home = router.host(2, &["--behind-nat"]);
     let joined = try_join(&home, &server);
-    assert!(joined.ok() && joined.err.contains("allow outgoing UDP"), "{joined:?}");
+    assert!(joined.ok() && joined.err.contains("allow outbound UDP"), "{joined:?}");
     for host in [&home, &server] {
         wait_named(host, "unreached_link_blocked", &[]);
         assert!(!host.has_problem("*", &["node rm"]));
