@@ -55,6 +55,10 @@ impl Mixed {
             let mut rows: Vec<Value> = serde_json::from_str(&text).unwrap();
             // Each host lists itself first.
             rows.sort_by_key(|row| row["name"].to_string());
+            // Each version has its own words for a warning.
+            for warnings in rows.iter_mut().filter_map(|row| row.get_mut("warnings")) {
+                *warnings = warnings.as_array().unwrap().len().into();
+            }
             rows.into()
         };
         let mut differences = Vec::new();

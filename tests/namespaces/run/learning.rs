@@ -96,7 +96,7 @@ impl Runner {
         let mut runs = (0..3).map(|_| self.run(LEARN, job));
         let learned = runs.find(|output| !output.err.contains("before you run --learn again")).unwrap();
         let case = format!("{:?}, {job}, with {:?}", self.features, self.list());
-        assert!(learned.ok() && !learned.err.contains("left out"), "{case}: {learned:?}");
+        assert!(learned.ok() && !has_omissions(&learned.err), "{case}: {learned:?}");
 
         let passed = self.run(ENFORCE, job);
         assert!(passed.ok() && !passed.err.contains("refused"), "{case}: {passed:?}");
@@ -104,6 +104,10 @@ impl Runner {
         let failed = self.run(ENFORCE, &format!("{job}; curl -fs other.test || true"));
         assert_eq!((failed.code, &failed.out), (REFUSED, &passed.out), "{case}: {failed:?}");
     }
+}
+
+fn has_omissions(stderr: &str) -> bool {
+    stderr.contains("left out") || stderr.contains("was skipped")
 }
 
 #[test]
@@ -171,7 +175,7 @@ fn an_ignored_target_is_refused_and_logged_but_fails_no_job_and_is_not_learned()
         curl -fs far.test || true";
 
     let learned = runner.run(&format!("{LEARN} --ignore-refusal 203.0.113.9"), job);
-    assert!(learned.out == "hello\n".repeat(4) && !learned.err.contains("left out"), "{learned:?}");
+    assert!(learned.out == "hello\n".repeat(4) && !has_omissions(&learned.err), "{learned:?}");
     assert_eq!(runner.list(), list);
 
     let passed = runner.run(&format!("{ENFORCE} --ignore-refusal 203.0.113.9 --log -"), job);
