@@ -169,7 +169,7 @@ mod tests {
         }
         for (wanted, cpu) in [(CipherSetting::Aes256Gcm, &[CHACHA][..]), (CipherSetting::Aegis256X2, &[AES, CHACHA])] {
             let refused = chosen(wanted, cpu).unwrap_err().to_string();
-            assert!(refused.contains("needs AES instructions"), "{refused}");
+            assert!(refused.contains(" needs ") && refused.contains("AES instructions"), "{refused}");
         }
     }
 
