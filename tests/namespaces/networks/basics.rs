@@ -134,12 +134,12 @@ fn plain_taps_speak_with_fast_ones() {
     need!(root());
     let lab = lab(Family::V4, &["--offload", "off"], &[]);
     // Before the transfers, during which a busy host may switch the TAP to threaded NAPI.
-    assert_eq!(tap_kind(&lab.hosts.a, &lab.on_a), "plain");
     assert_eq!(tap_kind(&lab.hosts.b, &lab.on_b), "fast");
     lab.pings();
     lab.transfers(SOME);
     assert_eq!(lab.hosts.a.counter("tap_super_reads"), 0);
     assert_eq!(lab.hosts.a.counter("tap_super_writes"), 0);
+    assert_eq!(tap_kind(&lab.hosts.a, &lab.on_a), "plain");
     assert_inactive(&lab.hosts.a, "tap");
 }
 

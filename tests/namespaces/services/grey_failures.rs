@@ -8,7 +8,7 @@ use serde_json::Value;
 use vxmesh::api::NodeDetails;
 use vxmesh::api::ProblemDetails;
 
-use support::cluster::{container, wait_agreement, wait_backends, wait_down, wait_settled};
+use support::cluster::{container, wait_agreement, wait_down, wait_settled};
 use support::dns::{can, code, data, wait_name};
 use support::fabric::Fabric;
 use support::host::Host;
@@ -39,6 +39,13 @@ fn create_shop(hosts: &[Host], options: &str) {
     hosts[0].ok(&format!("service create shop --network red {options}"));
 }
 
+/// Waits until `service ls` shows the ready backends and all backends as `counts`, such as `1/2`.
+#[track_caller]
+fn wait_listed(host: &Host, counts: &str) {
+    let is_listed = holds_within(CONVERGENCE_WAIT, || host.ok("service ls").contains(&format!(" {counts} ")));
+    assert!(is_listed, "{counts}: {}", host.ok("service ls"));
+}
+
 #[test]
 fn with_tcp_closed_a_rule_is_not_confirmed_and_both_hosts_say_why() {
     need!(can());
@@ -52,8 +59,10 @@ fn with_tcp_closed_a_rule_is_not_confirmed_and_both_hosts_say_why() {
     fabric.without_calls();
     let denied = a.try_line("policy deny red 192.0.2.2");
     assert!(denied.ok() && denied.err.contains(&format!("not confirmed by {}", b.ns.name())), "{denied:?}");
-    wait_problem(&a, &b, "sync_unanswered");
-    wait_problem(&b, &a, "sync_unanswered");
+    for (host, other) in [(&a, &b), (&b, &a)] {
+        let problem = wait_problem(host, other, "sync_unanswered").problem;
+        assert!(problem.what.contains("TCP port 7946"), "{problem:?}");
+    }
 
     fabric.heal();
     wait_until("both are ok", || [&a, &b].iter().all(|host| host.status().problems.is_empty()));
@@ -67,12 +76,12 @@ fn a_client_waits_for_the_only_backend_while_its_host_is_silent() {
     create_shop(&hosts, "");
     let page = Page::start(&hosts[1], "red", "shop");
     let client = container(&hosts[0], "red", "");
-    wait_backends([&hosts[0]], "shop", 1);
+    wait_listed(&hosts[0], "1/1");
     let vip = vip(&hosts[0]);
 
     fabric.cut(&[2]);
     wait_down(&hosts[0], &hosts[1]);
-    wait_backends([&hosts[0]], "shop", 0);
+    wait_listed(&hosts[0], "0/1");
     assert_eq!(data(&client.ns, "shop"), [vip.to_string()]);
     assert_eq!(data(&client.ns, page.name()), [page.ip().to_string()]);
 
@@ -124,7 +133,7 @@ fn udp_clients_with_one_socket_move_from_a_dead_host_to_a_replacement() {
     let first = start(&hosts[1]);
     let inside = container(&hosts[0], "red", "");
     let outside = fabric.plug(9);
-    wait_backends([&hosts[0]], "shop", 1);
+    wait_listed(&hosts[0], "1/1");
 
     let mut clients = vec![SteadyUdpClient::new(&inside.ns, vip(&hosts[0]), 80)];
     for ns in [&outside, &inside.ns] {
@@ -198,14 +207,14 @@ fn a_backend_that_fails_beside_a_hanging_disk_gets_no_clients() {
     wait_settled(&hosts.each_ref());
     create_shop(&hosts, "--health tcp:80,interval=500ms");
     let [mut failing, _sound] = hosts.each_ref().map(|host| Page::start(host, "red", "shop"));
-    wait_backends([&hosts[1]], "shop", 2);
+    wait_listed(&hosts[1], "2/2");
 
     disk.hold();
     failing.close();
-    wait_backends([&hosts[1]], "shop", 1);
+    wait_listed(&hosts[1], "1/2");
     wait_problem(&hosts[1], &hosts[0], "node_cannot_write");
     failing.open();
-    wait_backends([&hosts[1]], "shop", 2);
+    wait_listed(&hosts[1], "2/2");
 
     disk.release();
     wait_until("the other host is ok", || hosts[1].status().problems.is_empty());
@@ -219,7 +228,7 @@ fn a_lossy_path_is_shown_and_its_backend_is_avoided() {
     create_shop(&hosts, "");
     let pages = [1, 2].map(|host| Page::start(&hosts[host], "red", "shop"));
     let client = container(&hosts[0], "red", "");
-    wait_backends([&hosts[0]], "shop", 2);
+    wait_listed(&hosts[0], "2/2");
     let lossy = hosts[2].ns.name();
 
     fabric.lose_data(50, 1, 3);

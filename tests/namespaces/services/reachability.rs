@@ -29,10 +29,13 @@ fn stocked(hosts: &[Host; 3], network_options: &str, service_options: &str) -> [
     [1, 2].map(|n| Page::start(&hosts[n], "red", "shop"))
 }
 
-fn wait_both_known(host: &Host) {
+/// Waits until the host knows both backends, and sees `count` of them as ready.
+fn wait_ready(host: &Host, count: usize) {
     wait_until("both backends are known", || {
         host.try_line("service inspect shop").ok() && shop(host).backends.len() == 2
     });
+    wait_backends([host], "shop", count);
+    assert_eq!(shop(host).backends.len(), 2);
 }
 
 /// Attaches a client on the first host, and waits until the others know it.
@@ -48,8 +51,7 @@ pub(crate) fn vip(host: &Host) -> IpAddr {
 
 /// Checks that the first host uses only `page`, and gives a reason with these words for the other.
 fn assert_only(host: &Host, client: &Container, page: &Page, words: &str) {
-    wait_both_known(host);
-    wait_backends([host], "shop", 1);
+    wait_ready(host, 1);
     let away = shop(host).backends.into_iter().find(|b| b.name != page.name()).unwrap();
     assert_eq!(away.state, BackendState::Away);
     assert!(away.reason.as_ref().unwrap().contains(words), "{away:?}");
@@ -69,12 +71,12 @@ fn a_backend_behind_a_closed_data_port_gets_no_new_connection() {
     let hosts = fabric.cluster();
     let pages = stocked(&hosts, "", "");
     let client = client(&hosts);
-    wait_backends([&hosts[0]], "shop", 2);
+    wait_ready(&hosts[0], 2);
     fabric.close_udp(4789, Some((1, 3)));
     assert_only(&hosts[0], &client, &pages[0], "is not getting through");
     assert_eq!(shop(&hosts[1]).ready, 2, "the second host reaches both");
     fabric.heal();
-    wait_backends([&hosts[0]], "shop", 2);
+    wait_ready(&hosts[0], 2);
     wait_until("both serve again", || calls(&client.ns, vip(&hosts[0]), 2).by.len() == 2);
 }
 
@@ -88,7 +90,7 @@ fn a_hanging_disk_does_not_stop_the_failover() {
     wait_settled(&hosts.each_ref());
     let pages = stocked(&hosts, "", "");
     let (client, ending) = (client(&hosts), container(&hosts[0], "red", ""));
-    wait_backends([&hosts[0]], "shop", 2);
+    wait_ready(&hosts[0], 2);
     disk.hold();
     drop(ending);
     let problem = wait_named(&hosts[0], "disk_hangs", &[]);
@@ -112,8 +114,7 @@ fn a_published_port_leads_to_no_backend_whose_replies_are_lost() {
     let pages = stocked(&hosts, "--opt encrypted", "--publish 80:80");
     let outside = fabric.plug(99);
     wait_named(&hosts[0], "data_port_closed_*", &[]);
-    wait_both_known(&hosts[0]);
-    wait_backends([&hosts[0]], "shop", 1);
+    wait_ready(&hosts[0], 1);
     wait_until("the port is open", || !calls(&outside, hosts[0].vtep, 1).by.is_empty());
     let answers = calls(&outside, hosts[0].vtep, 4);
     assert_eq!(answers.by.get(pages[0].name()), Some(&4), "{answers:?}");
@@ -189,7 +190,7 @@ fn a_closed_gossip_port_takes_no_backend_away() {
     let hosts = fabric.cluster();
     let _pages = stocked(&hosts, "", "");
     let client = client(&hosts);
-    wait_backends([&hosts[0]], "shop", 2);
+    wait_ready(&hosts[0], 2);
     fabric.without_gossip();
     // The log names a problem only after it has lasted for longer than an echo may take.
     wait_named(&hosts[0], "*", &["UDP "]);
