@@ -224,7 +224,7 @@ fn rules_in_docker_user_are_named(underlay: &Underlay, host: &Host) {
     wait_until("the problem is over", || !host.has_problem("docker_user_missed", &[rule]));
 
     // A listing that fails is not an empty one.
-    assert!(!host.has_problem("docker_user_unchecked", &[]));
+    assert!(!host.has_problem("docker_user_unchecked", &[]), "{}", host.run("vxmesh status"));
     host.run(r"printf '#!/bin/sh\necho cannot open the lock >&2; exit 4\n' >/run/script");
     host.run("install /run/script /run/bin/ip6tables");
     let unchecked = host.wait_problem("docker_user_unchecked", &["cannot open the lock"]);

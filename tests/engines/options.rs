@@ -141,7 +141,7 @@ fn options_of_swarms_networks_work_or_are_refused_by_name() {
     a.refuses(&format!("{context} --ipv6 --subnet fd00:6::/64 six"), "without --ipv6");
     a.run(&format!("docker {create} --opt encrypt typo"));
     b.refuses("docker run --rm --network typo busybox true", "unknown option \"encrypt\"");
-    a.wait_problem("swarm_network_refused", &["typo"]);
+    a.wait_problem("swarm_network_refused", &["network typo "]);
 
     stops_by_its_own_signal(&a);
 }

@@ -355,6 +355,6 @@ setsid unshare --mount --propagation slave sh -ec '
         assert_eq!(b.run(logs), "81");
         a.refuses(&format!("{proxy} {service} --label vxmesh.deny=any busybox web"), "--container-label");
         a.run(&format!("docker {service} --name misplaced --label vxmesh.deny=any busybox web"));
-        a.wait_problem("swarm_service_fault", &["misplaced", "label"]);
+        a.wait_problem("swarm_service_fault", &["service misplaced has the label"]);
     }
 }

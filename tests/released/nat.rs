@@ -132,6 +132,6 @@ fn hidden_hosts_of_both_versions_reach_each_other(version: &str) {
     new.terminate();
     new.arguments.push("--intermittent".to_owned());
     new.restart();
-    wait_named(&new, "intermittent_ignored", &["0.4"]);
+    wait_named(&new, "intermittent_ignored", &["needs vxmesh 0.4", "upgrade "]);
     wait_members(&[&server, &old, &new]);
 }

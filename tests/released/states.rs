@@ -487,7 +487,7 @@ fn a_host_and_a_backup_of_0_5_go_on_whole() {
     wait_until("the task is reached at its former target port", || connect(&from_backup.ns, "192.0.2.1:8081").is_ok());
 
     // Only the first host's entries have the settings of `kept`.
-    wait_named(from_backup, "endpoint_orphaned", &["kept"]);
+    wait_named(from_backup, "endpoint_orphaned", &["endpoint kept "]);
     let kept = Netns::new("kept");
     from_backup.ok(&format!("attach blue --netns {} --name kept", kept.name()));
     let shown: Value = serde_json::from_str(&from_backup.ok("endpoint inspect kept")).unwrap();

@@ -244,7 +244,7 @@ mod long {
         host.terminate();
         host.program = binary().into();
         host.restart();
-        wait_named(&host, "endpoint_namesakes", &["red"]);
+        wait_named(&host, "endpoint_namesakes", &["network red "]);
         assert_eq!(host.endpoints().len(), 2);
     }
 

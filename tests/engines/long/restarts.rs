@@ -17,7 +17,7 @@ fn a_container_is_a_problem_until_swarm_gives_it_its_network() {
     b.stop_docker();
     a.run("docker node update --availability drain host-2");
     b.start_docker();
-    b.wait_problem("container_stopped", &["old"]);
+    b.wait_problem("container_stopped", &["container old "]);
     a.run("docker node update --availability active host-2");
     eventually(&a, "docker run --rm --network my-net busybox get old | grep .");
     eventually(&b, "vxmesh status");

@@ -188,7 +188,7 @@ fn a_user_keeps_talking_to_the_daemon_of_root() {
     user.run("vxmesh network create web; vxmesh service create low --network web --publish 80:80");
     user.run("podman unshare unshare --net sh -c 'echo $$ >box; exec sleep 100' >/dev/null 2>&1 &");
     user.await_success("vxmesh attach web --service low --pid $(cat box)");
-    await_problem(&user, "port_closed", &["1024"]);
+    await_problem(&user, "port_closed", &["ports below 1024 need root"]);
     user.stop_daemon();
     assert!(talks_to("/var/lib/vxmesh"));
 }

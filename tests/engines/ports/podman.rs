@@ -73,6 +73,7 @@ fn two_networks(underlay: &Underlay, [host, other]: [&Host; 2], name: &str, port
     assert!(is_on_loopback(host, private) && !is_on_loopback(other, private));
     host.refuses(&format!("{RUN} --network web {loopback} busybox web"), "is already published by endpoint");
     assert!(!host.has_problem("port*", &[]));
+    assert!(!host.run("vxmesh status").contains("published port"));
     for change in ["disconnect web", "connect web", "disconnect back"] {
         host.run(&format!("podman network {change} {name}"));
         answers(underlay, host, port, name);

@@ -79,7 +79,7 @@ fn services_get_their_ports_and_names_and_no_others() {
     // dockerd's own socket checks no label.
     a.run(&format!("docker {CREATE} --name twin --network blue --label vxmesh.publish=8084:80 busybox web"));
     a.run("docker service update --detach --label-add vxmesh.publish=80 galera");
-    a.wait_problem("swarm_service_fault", &["twin", "8084/tcp"]);
+    a.wait_problem("swarm_service_fault", &["twin has ports that cannot be opened", "8084/tcp"]);
     a.wait_problem("swarm_service_fault", &["galera", "no valid ports"]);
     eventually(a, "docker exec private get twin | grep 10.71.0");
 
@@ -117,7 +117,7 @@ fn labels_choose_the_balancing(host: &Host) {
     assert!(pages.trim_start().starts_with("50 "), "{pages}");
     host.refuses("vxmesh service rm sticky", "`docker service rm sticky`");
     host.refuses("vxmesh service update sticky --prefer-local", "--label-add vxmesh.prefer-local=true sticky`");
-    host.wait_problem("swarm_service_fault", &["sticky", "use vxmesh.scheduler"]);
+    host.wait_problem("swarm_service_fault", &["sticky ignores", "use vxmesh.scheduler"]);
 }
 
 fn a_second_swarm_is_named_and_harms_nothing(Swarm { underlay, a, b }: &Swarm) {

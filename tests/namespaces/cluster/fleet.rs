@@ -183,7 +183,7 @@ fn the_only_listed_host_joins_its_cluster_again_unless_it_has_a_network() {
     second.ns.ip(&format!("route del blackhole {}", first.vtep));
     wait_named(&first, "cluster_split", &[&second.vtep.to_string()]);
     wait_named(&second, "cluster_split", &[&first.vtep.to_string()]);
-    assert!(!second.has_problem("silent_public", &[]));
+    assert!(!second.has_problem("silent_*", &[]));
 
     let join = format!("cluster join --token {} {}", second.token(), second.vtep);
     let refused = first.try_line(&join);

@@ -57,7 +57,7 @@ fn all_hosts_name_the_containers_of_a_host_that_has_lost_its_state() {
     assert!(all.contains(&name) && all.contains(", away"), "{all}");
     second.join(&first);
     for host in [&first, &second] {
-        wait_named(host, "silent_replaced", &[&name]);
+        wait_named(host, "silent_replaced", &[&format!("reattach its containers there ({name})")]);
     }
     attach_known(&second, "red", &container, "", &[&first]);
     wait_until("the container is not named any more", || !first.has_problem("silent_replaced", &[&name]));

@@ -319,7 +319,7 @@ fn a_cluster_is_recovered_by_the_last_that_is_left() {
     hosts[1].kill_9();
     wait_down(&hosts[0], &hosts[1]);
     wait_until("status names the command that works", || {
-        hosts[0].has_problem("silent_public", &["`vxmesh cluster recover`"])
+        hosts[0].has_problem("silent_public", &["`vxmesh cluster recover` on each remaining host", "removes "])
     });
     assert!(!hosts[0].has_problem("*", &["node rm"]));
     let output = hosts[0].try_line(&format!("node rm {second} {third}"));

@@ -261,7 +261,7 @@ fn a_daemon_that_cannot_replace_its_holder_works_and_says_so() {
 
     host.ok(&format!("detach {}", db.name()));
     let late = container(&host, "red", "");
-    let problem = wait_named(&host, "job_fails", &["holder", "`vxmesh hold`"]);
+    let problem = wait_named(&host, "job_fails", &["holder job", "cannot start `vxmesh hold`"]);
 
     fs::remove_dir(&socket).unwrap();
     wait_over(&host, &problem);

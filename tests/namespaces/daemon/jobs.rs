@@ -19,7 +19,7 @@ fn a_checkpoint_that_cannot_be_written_is_a_problem() {
     host.ok("service create shop --network red");
     let (_page, client) = (Page::start(&host, "red", "shop"), container(&host, "red", ""));
     let _flow = Call::new(&client.ns, crate::services::reachability::vip(&host)).unwrap();
-    let named = wait_named(&host, "job_fails", &["checkpoint"]);
+    let named = wait_named(&host, "job_fails", &["checkpoint job"]);
     let [problem] = &host.status().problems[..] else { panic!("{:?}", host.status().problems) };
     assert!(problem.kind == "job" && problem.what.contains("flows.new"), "{problem:?}");
     fs::remove_dir(&obstacle).unwrap();

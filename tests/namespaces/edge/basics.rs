@@ -453,7 +453,7 @@ fn a_port_that_somebody_else_has_is_named_and_opened_later() {
     let _mirror = AddressMirror::start(&container);
     let open = |host| see(&lab.outside, SocketAddr::new(Fabric::vtep(host), 8080)).is_ok();
     wait_until("the other host serves", || open(2));
-    let holder = format!("process {}", std::process::id());
+    let holder = format!("(process {})", std::process::id());
     wait_until("status names the program", || lab.hosts[0].has_problem("port_closed", &["8080/tcp", &holder]));
     drop(held);
     wait_until("the port is opened", || open(1));

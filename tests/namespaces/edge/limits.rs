@@ -44,7 +44,7 @@ fn nobody_uses_up_the_connections_of_others() {
         client.send_to(b"?", at(5300)).unwrap();
     }
     works();
-    names("edge_udp_quota", "5300/udp");
+    names("edge_udp_quota", "published port 5300/udp");
     assert!(see_udp(&outside, at(5300)).is_ok(), "new clients are still heard");
 
     // More connections of one container than the host may hold.
@@ -57,7 +57,7 @@ fn nobody_uses_up_the_connections_of_others() {
     let held: Vec<_> = greedy.enter(|| (0..200).map_while(open).collect());
     assert!(held.len() > 20, "{}", held.len());
     works();
-    names("edge_tcp_quota", greedy.name());
+    names("edge_tcp_quota", &format!("container {}", greedy.name()));
 }
 
 /// Two hosts with an underlay of this MTU, and everything that containers do with the outside.

@@ -204,7 +204,7 @@ fn a_container_with_a_resolv_conf_of_another_name_comes_back_to_a_confined_daemo
     host.restart();
     start(&container);
     wait_until("the endpoint is back", || container.has_interface("eth0"));
-    wait_named(&host, "dns_missing", &[&file.display().to_string()]);
+    wait_named(&host, "dns_missing", &[&format!("nameserver 127.0.0.11 to {}", file.display())]);
     assert_eq!(text(), original);
 }
 
@@ -217,7 +217,7 @@ fn a_resolv_conf_that_cannot_be_restored_is_a_problem() {
     let host = confined_after_attach(&container, &file);
 
     host.ok(&format!("detach {}", container.name()));
-    let problem = wait_named(&host, "resolv_conf_unrestored", &[&file.display().to_string()]);
+    let problem = wait_named(&host, "resolv_conf_unrestored", &[&format!("cannot restore {}", file.display())]);
     fs::remove_file(&file).unwrap();
     wait_over(&host, &problem);
 }

@@ -129,7 +129,7 @@ fn a_machines_interface_that_is_down_is_a_problem() {
             host.kill_9_with_holder();
             host.restart();
         }
-        let problem = wait_named(&host, "interface_unopened", &["`ip link set vm0 up`"]);
+        let problem = wait_named(&host, "interface_unopened", &["vm0 is down", "`ip link set vm0 up`"]);
         host.ns.ip("link set vm0 up");
         wait_over(&host, &problem);
     }

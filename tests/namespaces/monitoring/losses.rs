@@ -120,7 +120,8 @@ fn a_container_that_overflows_its_tap_is_named() {
     let [client, server] = [(); 2].map(|()| container(&host, "red", ""));
     client.ns.ping(server.ip);
     let [socket, _sink] = [&client, &server].map(|at| at.ns.enter(|| UdpSocket::bind("0.0.0.0:9").unwrap()));
-    is_named(&host, "overload", "overload_by_endpoint", &[client.name()], || {
+    let sender = format!("container {}", client.name());
+    is_named(&host, "overload", "overload_by_endpoint", &[&sender], || {
         burst_while_stopped(host.pid(), 6000, &socket, SocketAddr::new(server.ip, 9));
     });
 }

@@ -52,7 +52,7 @@ fn a_service_without_containers_is_a_problem_only_after_its_first_one() {
     let container = Netns::new("box");
     host.attach("red", &container, "--service shop");
     // Nothing listens there.
-    wait_named(&host, "services_idle", &["shop"]);
+    wait_named(&host, "services_idle", &["service shop"]);
     host.ok(&format!("detach {}", container.name()));
     assert!(!host.vx(&["status", "--check"]).ok(), "clients had a service, and have none now");
 }
@@ -72,7 +72,7 @@ fn a_service_that_has_lost_its_container_stays_a_problem_over_a_restart_until_it
 
     host.terminate();
     host.restart();
-    wait_named(&host, "services_idle", &["shop"]);
+    wait_named(&host, "services_idle", &["service shop"]);
     assert!(is_down(&host, "shop") && !is_down(&host, "planned"));
 
     host.ok("service rm shop");
@@ -98,6 +98,10 @@ fn a_data_directory_that_others_can_write_to_is_a_problem() {
     let problem = wait_named(&host, "directory_exposed", &["`chown -R 0 "]);
     give_to(0);
     wait_over(&host, &problem);
+    // Both problems begin with the same words, so the end of the first one satisfies `wait_over`.
+    wait_until("the log says that the second problem is over", || {
+        host.log().lines().any(|line| line.contains("over: ") && line.contains("`chown -R 0 "))
+    });
 }
 
 /// Two hosts of a cluster, each with a container on a network.
@@ -143,11 +147,15 @@ fn a_closed_data_port_is_a_problem_on_both_hosts() {
     for options in ["", "--opt encrypted"] {
         let pair = Pair::new(options);
         let [first, second] = pair.names();
-        for (way, code_at_second) in [(Some((1, 2)), "data_port_closed_from"), (None, "data_port_closed_to")] {
+        let there = format!("UDP traffic from {first} is not reaching port 4789 on {second}");
+        let back = format!("UDP traffic from {second} is not reaching port 4789 on {first}");
+        for (way, code_at_second, words_at_second) in
+            [(Some((1, 2)), "data_port_closed_from", there.as_str()), (None, "data_port_closed_to", back.as_str())]
+        {
             pair.fabric.close_udp(4789, way);
             let problems = [
-                wait_named(&pair.hosts[0], "data_port_closed_to", &["UDP traffic", "port 4789", second]),
-                wait_named(&pair.hosts[1], code_at_second, &["UDP traffic", "port 4789", first]),
+                wait_named(&pair.hosts[0], "data_port_closed_to", &[&there]),
+                wait_named(&pair.hosts[1], code_at_second, &[words_at_second]),
             ];
             assert!(pair.paths()[0].starts_with("none for "), "{:?}", pair.paths());
             let ping = pair.hosts[0].vx(&["ping", second]);

@@ -168,7 +168,7 @@ fn an_entry_with_the_id_of_another_nodes_endpoint_replaces_it_nowhere() {
             hosts[1].terminate();
             hosts[1].restart();
         }
-        wait_named(&hosts[1], "endpoint_id_taken", &["copy"]);
+        wait_named(&hosts[1], "endpoint_id_taken", &["endpoint copy "]);
         assert_eq!(hosts[1].endpoint(&server.endpoint.id).name, server.name());
         client.ns.ping(server.ip);
     }

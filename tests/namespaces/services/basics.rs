@@ -215,7 +215,7 @@ fn a_service_that_is_not_well_says_so() {
     assert!(backend.reason.unwrap().contains("health check (tcp:80)"));
     assert_eq!((code(&late, "idle"), data(&late, "idle").len()), ("NOERROR".into(), 0));
     for host in [a, b] {
-        wait_until("it is warned of", || host.has_problem("services_idle", &["idle"]));
+        wait_until("it is warned of", || host.has_problem("services_idle", &["service idle"]));
         assert!(host.ok("service ls").contains("   0/1   "));
     }
 
