@@ -55,9 +55,8 @@ impl Mixed {
             let mut rows: Vec<Value> = serde_json::from_str(&text).unwrap();
             // Each host lists itself first.
             rows.sort_by_key(|row| row["name"].to_string());
-            // Each version has its own words for a warning.
-            for warnings in rows.iter_mut().filter_map(|row| row.get_mut("warnings")) {
-                *warnings = warnings.as_array().unwrap().len().into();
+            for warning in rows.iter_mut().filter_map(|row| row.get_mut("warnings")?.as_array_mut()).flatten() {
+                *warning = Value::String(in_todays_words(warning.as_str().unwrap()));
             }
             rows.into()
         };
@@ -75,6 +74,14 @@ impl Mixed {
             differences.is_empty()
         });
         assert!(same, "{differences:#?}");
+    }
+}
+
+/// Translates the warnings that releases up to 0.6 have for a service without a usable backend.
+fn in_todays_words(warning: &str) -> String {
+    match warning.strip_prefix("no endpoint of ").and_then(|rest| rest.strip_suffix(" takes traffic")) {
+        Some(service) => format!("{service} has no ready backend"),
+        None => warning.replace("no endpoint within reach: attach some", "no reachable backend: attach one"),
     }
 }
 
