@@ -167,9 +167,12 @@ mod tests {
             assert_eq!(chosen(CipherSetting::Aes256Gcm, &cpu).unwrap(), [AES]);
             assert_eq!(chosen(CipherSetting::Aegis256X2, &cpu).unwrap(), [AEGIS]);
         }
-        for (wanted, cpu) in [(CipherSetting::Aes256Gcm, &[CHACHA][..]), (CipherSetting::Aegis256X2, &[AES, CHACHA])] {
+        for (wanted, cpu, words) in [
+            (CipherSetting::Aes256Gcm, &[CHACHA][..], "aes-256-gcm needs AES instructions"),
+            (CipherSetting::Aegis256X2, &[AES, CHACHA][..], "aegis-256x2 needs a processor with AES instructions"),
+        ] {
             let refused = chosen(wanted, cpu).unwrap_err().to_string();
-            assert!(refused.contains(" needs ") && refused.contains("AES instructions"), "{refused}");
+            assert!(refused.contains(words), "{refused}");
         }
     }
 
