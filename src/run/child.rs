@@ -60,6 +60,44 @@ pub(super) fn block_signals() -> nix::Result<SigSet> {
     signals.thread_block().map(|()| signals)
 }
 
+/// Holds back the signals that would end this process, until it is dropped.
+pub(super) struct CaughtSignals {
+    blocked: SigSet,
+    pending: SignalFd,
+}
+
+impl CaughtSignals {
+    /// After a failure, the signals keep their effect.
+    pub(super) fn new() -> Option<CaughtSignals> {
+        // The kernel queues a blocked signal even if it is ignored, as SIGHUP is under nohup(1).
+        let status = fs::read_to_string("/proc/self/status").ok()?;
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+        let ignored = u64::from_str_radix(mask.trim(), 16).ok()?;
+
+        let mut blocked = SigSet::empty();
+        for number in TERMINATING_SIGNALS {
+            if (ignored >> (number - 1)) & 1 == 0 {
+                blocked.add(Signal::try_from(number).ok()?);
+            }
+        }
+        let pending = SignalFd::with_flags(&blocked, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK).ok()?;
+        blocked.thread_block().ok()?;
+        Some(CaughtSignals { blocked, pending })
+    }
+
+    /// The number of a signal that has arrived. Never waits.
+    pub(super) fn take(&self) -> Option<i32> {
+        let signal = self.pending.read_signal().ok().flatten()?;
+        Some(signal.ssi_signo.cast_signed())
+    }
+}
+
+impl Drop for CaughtSignals {
+    fn drop(&mut self) {
+        _ = self.blocked.thread_unblock();
+    }
+}
+
 /// The terminal's signals go to the whole process group. A hangup may go to the session's leader only.
 pub(super) fn is_from_terminal(signal: &siginfo) -> bool {
     signal.ssi_code == libc::SI_KERNEL && signal.ssi_signo != libc::SIGHUP as u32

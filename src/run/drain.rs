@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use vxmesh_datapath::sys::tcp_state::{TCP_CLOSE_WAIT, TCP_ESTABLISHED, queued_data};
 
+use super::child::CaughtSignals;
 use super::relay::Relays;
 use super::summary;
 use crate::api::{self, ConnectionBacklog};
@@ -44,6 +45,8 @@ pub(super) struct DrainOutcome {
     pub(super) loss: Option<String>,
     /// Why the wait was cut short.
     pub(super) failure: Option<anyhow::Error>,
+    /// The signal that has ended the wait. The process must die of it once it has reported and saved everything.
+    pub(super) signal: Option<i32>,
 }
 
 impl Drain<'_> {
@@ -53,6 +56,8 @@ impl Drain<'_> {
         let mut moved_at = began;
         let mut backlogs = Vec::new();
         let mut is_notice_due = io::stderr().is_terminal();
+        let mut signals = None;
+        let mut signal = None;
 
         let failure = loop {
             let bytes_before = total_bytes(&backlogs);
@@ -65,9 +70,13 @@ impl Drain<'_> {
                 moved_at = Instant::now();
             }
 
+            // Not before the daemon's first answer, so that Ctrl-C still works if the daemon hangs.
+            signals = signals.or_else(CaughtSignals::new);
+            signal = signals.as_ref().and_then(CaughtSignals::take);
+
             let is_stalled = moved_at.elapsed() >= if bytes > 0 { STALL_TIMEOUT } else { FIN_TIMEOUT };
             let is_late = self.is_interrupted && began.elapsed() >= INTERRUPTED_DRAIN_TIMEOUT;
-            if backlogs.is_empty() || is_stalled || is_late {
+            if backlogs.is_empty() || is_stalled || is_late || signal.is_some() {
                 break None;
             }
 
@@ -79,7 +88,7 @@ impl Drain<'_> {
         };
 
         self.relays.reset_unfinished();
-        DrainOutcome { loss: self.describe_loss(&backlogs), failure }
+        DrainOutcome { loss: self.describe_loss(&backlogs, signal), failure, signal }
     }
 
     /// Looks at the queues in the order in which bytes pass them, so that none slip through between two looks.
@@ -103,7 +112,7 @@ impl Drain<'_> {
         Ok(open.map(|report| ConnectionBacklog { peer: (report.flow.ip.destination, 0).into(), bytes: 0 }).collect())
     }
 
-    fn describe_loss(&self, backlogs: &[ConnectionBacklog]) -> Option<String> {
+    fn describe_loss(&self, backlogs: &[ConnectionBacklog], signal: Option<i32>) -> Option<String> {
         let peers: BTreeSet<String> = backlogs.iter().filter(|it| it.bytes > 0).map(|it| it.peer.to_string()).collect();
         if peers.is_empty() {
             return None;
@@ -113,7 +122,7 @@ impl Drain<'_> {
         if peers.len() > MAX_NAMED_PEERS {
             named += &format!(" and {} more", peers.len() - MAX_NAMED_PEERS);
         }
-        let remedy = if self.is_interrupted {
+        let remedy = if self.is_interrupted || signal.is_some() {
             "a signal interrupted the transfer, so send the data again"
         } else {
             "the transfer stalled; check the server and the network, then send the data again"

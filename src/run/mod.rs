@@ -244,6 +244,10 @@ impl RunArgs {
 
     /// The command's status, unless that would hide lost data, or a refusal from a job that asks for them.
     fn final_status(&self, of_command: ExitStatus, summary: &Summary, drained: &DrainOutcome) -> ExitStatus {
+        if let Some(signal) = drained.signal {
+            return ExitStatus::from_raw(signal);
+        }
+
         let is_in_doubt = summary.is_log_file_wrong || (self.fail_on_refusal && summary.failure.is_some());
         let code = match of_command.code() {
             Some(_) if self.fail_on_refusal && summary.has_refusals => SOMETHING_REFUSED,

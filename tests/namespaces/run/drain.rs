@@ -2,9 +2,13 @@
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use crate::run::basics::{SandboxLab, USER, can_run};
 use support::host::{Host, binary};
@@ -156,10 +160,23 @@ fn connections_that_are_idle_reset_or_unanswered_delay_nothing() {
     }
 }
 
-mod long {
-    use nix::sys::signal::{Signal, kill};
-    use nix::unistd::Pid;
+#[test]
+fn a_signal_during_the_wait_keeps_what_was_learned() {
+    need!(can_upload());
+    let lab = SandboxLab::new();
+    let listener = lab.outside.bind(|| TcpListener::bind("[::]:9"));
+    let command = lab.command(USER, "--learn --allow-file allow.txt", &format!("{FILL_BUFFERS} 203.0.113.5 9"));
+    let mut upload = Upload::start(&lab.host, command, &listener, Route::Ipv4);
+    assert!(!holds_within(FIN_TIMEOUT, || upload.run.try_wait().unwrap().is_some()), "run has not waited");
 
+    kill(Pid::from_raw(upload.run.id().cast_signed()), Signal::SIGTERM).unwrap();
+    let (_, message) = upload.status_and_message();
+    assert!(message.contains("a signal interrupted the transfer"), "{message}");
+    assert_eq!(upload.run.wait().unwrap().signal(), Some(Signal::SIGTERM as i32));
+    assert_eq!(std::fs::read_to_string(lab.path("home/allow.txt")).unwrap(), "203.0.113.5:9\n");
+}
+
+mod long {
     use super::*;
 
     #[test]
