@@ -93,7 +93,11 @@ impl Drain<'_> {
 
     /// Looks at the queues in the order in which bytes pass them, so that none slip through between two looks.
     fn backlogs(&self) -> anyhow::Result<Vec<ConnectionBacklog>> {
-        let sockets = self.namespace.run(tcp_with_queues_here)?;
+        let mut sockets = self.namespace.run(tcp_with_queues_here)?;
+        // A relay accepts before it connects. Without it, the command could not have sent anything to a dead proxy.
+        let unconnected = self.relays.clients_without_server();
+        sockets.retain(|socket| !unconnected.contains(&socket.own) && !unconnected.contains(&socket.peer));
+
         let mut backlogs: Vec<_> = sockets.iter().filter_map(backlog_in_namespace).collect();
         backlogs.extend(self.relays.backlogs());
 

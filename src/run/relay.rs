@@ -1,7 +1,7 @@
 //! Accepts and copies TCP connections, for `--host-port`, `--publish` and the HTTP proxy.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -65,6 +65,11 @@ impl Relays {
     /// What the connections have taken from the command, and have yet to deliver.
     pub(super) fn backlogs(&self) -> Vec<ConnectionBacklog> {
         self.open_connections().iter().filter_map(|connection| connection.backlog()).collect()
+    }
+
+    /// The addresses of the clients whose connections have not reached a server yet.
+    pub(super) fn clients_without_server(&self) -> Vec<SocketAddr> {
+        self.open_connections().iter().filter_map(|connection| connection.client_without_server()).collect()
     }
 
     /// Makes this process's exit a reset for the peers that lack a part of the command's stream.

@@ -1,6 +1,6 @@
 //! The two sockets of a connection that `vxmesh run` relays, and what they have yet to deliver for the command.
 
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -38,6 +38,13 @@ impl RelayedConnection {
     /// meanwhile, and a command that has given up must not wait for that server again.
     pub(super) fn set_in_handshake(&self, is_in_handshake: bool) {
         self.is_in_handshake.store(is_in_handshake, Ordering::SeqCst);
+    }
+
+    /// The client's address, while the relay has no server for it. A tunnel is left out, since it has no
+    /// [`RelayedConnection::backlog`] that would stand for its client's bytes.
+    pub(super) fn client_without_server(&self) -> Option<SocketAddr> {
+        let is_waiting = self.server.get().is_none() && !self.is_in_handshake.load(Ordering::SeqCst);
+        if is_waiting { self.client.peer_addr().ok() } else { None }
     }
 
     /// The sockets to the command, and to its peer on the host's side. `None` until both are connected.

@@ -161,6 +161,18 @@ fn connections_that_are_idle_reset_or_unanswered_delay_nothing() {
 }
 
 #[test]
+fn a_request_body_for_a_dead_proxy_does_not_fail_the_run() {
+    need!(can_run());
+    let lab = SandboxLab::new();
+    lab.host.ip("neigh add 198.51.100.77 lladdr 02:00:00:00:00:77 dev eth0");
+
+    let script = "head -c 100000 /dev/zero | curl -sm 1 --data-binary @- http://good.test; true";
+    let mut command = lab.command(USER, "--allow good.test:80", script);
+    let output = lab.host.enter(|| Output::of(command.env("http_proxy", "198.51.100.77:3128")));
+    assert_eq!(output.code, Some(0), "{output:?}");
+}
+
+#[test]
 fn a_signal_during_the_wait_keeps_what_was_learned() {
     need!(can_upload());
     let lab = SandboxLab::new();
