@@ -8,7 +8,7 @@ use std::io::{self, IsTerminal};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use vxmesh_datapath::sys::tcp_state::{TCP_CLOSE_WAIT, TCP_ESTABLISHED, queued_data};
+use vxmesh_datapath::sys::tcp_state::{TCP_CLOSE_WAIT, TCP_ESTABLISHED, TCP_LAST_ACK, queued_data};
 
 use super::child::CaughtSignals;
 use super::relay::Relays;
@@ -29,6 +29,8 @@ const MAX_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After this time, a terminal is told why the prompt is not back.
 const DRAIN_NOTICE_DELAY: Duration = Duration::from_secs(2);
 const MAX_NAMED_PEERS: usize = 3;
+/// Enough for what a client says as it closes a connection, such as QUIT and TLS's close_notify.
+const MAX_GOODBYE_LEN: u32 = 128;
 
 pub(super) struct Drain<'a> {
     pub(super) namespace: &'a Namespace,
@@ -143,9 +145,35 @@ fn backlog_in_namespace(socket: &ProcSocket) -> Option<ConnectionBacklog> {
         let bytes = socket.receive_queue.saturating_sub(fin_len).into();
         return if bytes > 0 { Some(ConnectionBacklog { peer: socket.own, bytes }) } else { None };
     }
+    // The peer has closed first. If it was a container that is gone now, not even a reset will answer the goodbye.
+    if socket.state == TCP_LAST_ACK && socket.send_queue <= MAX_GOODBYE_LEN {
+        return None;
+    }
     Some(ConnectionBacklog { peer: socket.peer, bytes: queued_data(socket.state, socket.send_queue)? })
 }
 
 fn total_bytes(backlogs: &[ConnectionBacklog]) -> u64 {
     backlogs.iter().map(|backlog| backlog.bytes).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use super::*;
+
+    const TCP_FIN_WAIT1: u8 = 4;
+
+    fn awaited_bytes(state: u8, send_queue: u32) -> Option<u64> {
+        let [own, peer] = [2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 5432)));
+        let socket = ProcSocket { own, peer, state, send_queue, receive_queue: 0, inode: 0 };
+        backlog_in_namespace(&socket).map(|backlog| backlog.bytes)
+    }
+
+    #[test]
+    fn a_goodbye_to_a_peer_that_has_closed_is_not_awaited() {
+        assert_eq!(awaited_bytes(TCP_LAST_ACK, 6), None);
+        assert_eq!(awaited_bytes(TCP_LAST_ACK, 5001), Some(5000));
+        assert_eq!(awaited_bytes(TCP_FIN_WAIT1, 6), Some(5));
+    }
 }
