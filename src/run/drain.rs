@@ -24,6 +24,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const FIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The whole wait after a terminating signal. `docker stop` sends SIGKILL after 10 s.
 const INTERRUPTED_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The whole wait after the command has failed. It may have given up on the very transfer, as `curl --max-time` does.
+const FAILED_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After this time, a terminal is told why the prompt is not back.
@@ -40,6 +42,7 @@ pub(super) struct Drain<'a> {
     pub(super) uses_host_daemon: bool,
     /// Whether a signal has killed the command, or has asked it to exit.
     pub(super) is_interrupted: bool,
+    pub(super) has_command_failed: bool,
 }
 
 pub(super) struct DrainOutcome {
@@ -77,7 +80,8 @@ impl Drain<'_> {
             signal = signals.as_ref().and_then(CaughtSignals::take);
 
             let is_stalled = moved_at.elapsed() >= if bytes > 0 { STALL_TIMEOUT } else { FIN_TIMEOUT };
-            let is_late = self.is_interrupted && began.elapsed() >= INTERRUPTED_DRAIN_TIMEOUT;
+            let is_late = (self.is_interrupted && began.elapsed() >= INTERRUPTED_DRAIN_TIMEOUT)
+                || (self.has_command_failed && began.elapsed() >= FAILED_DRAIN_TIMEOUT);
             if backlogs.is_empty() || is_stalled || is_late || signal.is_some() {
                 break None;
             }
@@ -130,6 +134,8 @@ impl Drain<'_> {
         }
         let remedy = if self.is_interrupted || signal.is_some() {
             "a signal interrupted the transfer, so send the data again"
+        } else if self.has_command_failed {
+            "the command failed before the transfer finished, so send the data again"
         } else {
             "the transfer stalled; check the server and the network, then send the data again"
         };

@@ -222,8 +222,15 @@ impl RunArgs {
         drop(init);
 
         let relays = &command_net.relays;
-        let drain =
-            Drain { namespace: &namespace, relays, client, endpoint: &endpoint.id, uses_host_daemon, is_interrupted };
+        let drain = Drain {
+            namespace: &namespace,
+            relays,
+            client,
+            endpoint: &endpoint.id,
+            uses_host_daemon,
+            is_interrupted,
+            has_command_failed: !status.success(),
+        };
         let drained = drain.run();
         let summary = follower.finish();
         print_summary(&summary, &drained, daemon.own.as_ref());

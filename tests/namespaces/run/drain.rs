@@ -200,6 +200,13 @@ mod long {
 
     #[test]
     #[ignore = "tests/long runs it"]
+    fn a_command_that_fails_cuts_the_wait_short() {
+        need!(can_upload());
+        for_each_route("echo $len; exit 125", |upload| upload.assert_is_given_up("the command failed"));
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
     fn a_signal_that_the_command_handles_cuts_the_wait_short() {
         need!(can_upload());
         for_each_route("trap 'exit 0' TERM; echo $len; while :; do sleep 0.1; done", |upload| {
