@@ -214,7 +214,7 @@ impl Learner {
         }
         for name in stems {
             let advice = if peer_named(name).is_some() { ignore_advice(name) } else { String::new() };
-            list.omissions.push(format!("{name} is left out: it was resolved, but never contacted{advice}"));
+            list.omissions.push(format!("{name} is left out: it was looked up, but never contacted{advice}"));
         }
     }
 }

@@ -148,9 +148,7 @@ fn learning_names_each_server_that_it_leaves_out() {
     let output = lab.run(USER, "--learn", "curl -s wiki host gone.test; getent hosts six.test");
     assert_eq!(learned(&output), "--allow wiki.home.test:80");
     let left_out: Vec<&str> = output.err.lines().filter_map(|line| Some(line.split_once(" is left out")?.0)).collect();
-    assert_eq!(left_out, ["vxmesh: gone.test", "vxmesh: host", "vxmesh: six.test"]);
-    let skipped: Vec<&str> = output.err.lines().filter_map(|line| Some(line.split_once(" was skipped")?.0)).collect();
-    assert_eq!(skipped, ["vxmesh: \"host\""]);
+    assert_eq!(left_out, ["vxmesh: \"host\"", "vxmesh: gone.test", "vxmesh: host", "vxmesh: six.test"]);
 }
 
 #[test]

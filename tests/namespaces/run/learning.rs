@@ -107,7 +107,7 @@ impl Runner {
 }
 
 fn has_omissions(stderr: &str) -> bool {
-    stderr.contains("left out") || stderr.contains("was skipped")
+    stderr.contains("left out")
 }
 
 #[test]

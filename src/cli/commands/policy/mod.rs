@@ -214,7 +214,7 @@ fn suggest(client: &Client, subject: &str, output: &FormatArg) -> anyhow::Result
     for target in &suggestions.short_names {
         output::report(
             "warning",
-            &[format!("{target} was skipped: a rule needs an address, or a domain that contains a dot")],
+            &[format!("{target} is left out: a rule needs an address, or a domain that contains a dot")],
         );
     }
     output.show(&suggestions, &suggestions::script(subject, &suggestions))

@@ -56,12 +56,12 @@ impl Control {
                     if is_short_name(&target) {
                         short_names.insert(target.to_string());
                     } else {
-                        warnings.insert(format!("{name:?} was skipped: it is not a valid name for a rule"));
+                        warnings.insert(format!("{name:?} is left out: it is not a valid name for a rule"));
                     }
                 }
             }
             for node in &missing {
-                warnings.insert(format!("host {} was skipped: {}", node.node_name, node.reason));
+                warnings.insert(format!("host {} is left out: {}", node.node_name, node.reason));
             }
             if !is_complete {
                 warnings.insert(format!(
