@@ -152,8 +152,9 @@ fn backlog_in_namespace(socket: &ProcSocket) -> Option<ConnectionBacklog> {
         return if bytes > 0 { Some(ConnectionBacklog { peer: socket.own, bytes }) } else { None };
     }
     // The peer has closed first. If it was a container that is gone now, not even a reset will answer the goodbye.
+    // It may also be a short reply to a client that has only finished sending, so it gets as much time as a FIN.
     if socket.state == TCP_LAST_ACK && socket.send_queue <= MAX_GOODBYE_LEN {
-        return None;
+        return Some(ConnectionBacklog { peer: socket.peer, bytes: 0 });
     }
     Some(ConnectionBacklog { peer: socket.peer, bytes: queued_data(socket.state, socket.send_queue)? })
 }
@@ -177,8 +178,8 @@ mod tests {
     }
 
     #[test]
-    fn a_goodbye_to_a_peer_that_has_closed_is_not_awaited() {
-        assert_eq!(awaited_bytes(TCP_LAST_ACK, 6), None);
+    fn a_goodbye_to_a_peer_that_has_closed_is_awaited_only_as_long_as_a_fin() {
+        assert_eq!(awaited_bytes(TCP_LAST_ACK, 6), Some(0));
         assert_eq!(awaited_bytes(TCP_LAST_ACK, 5001), Some(5000));
         assert_eq!(awaited_bytes(TCP_FIN_WAIT1, 6), Some(5));
     }
