@@ -255,12 +255,7 @@ fn why_unusable(state: &DaemonState, service: &ServiceRecord) -> String {
         return format!("service {name} has no ready backend");
     }
 
-    // Hosts of all versions show the same JSON for a service.
-    let remedy = match service.is_of_swarm() {
-        true => service.remedy_for_no_backend(),
-        false => format!("attach one with --service {name}"),
-    };
-    format!("service {name} has no reachable backend: {remedy}")
+    format!("service {name} has no reachable backend: {}", service.remedy_for_no_backend())
 }
 
 /// Why a backend takes no new flows, if it takes none.
