@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        parts: [tests, docker, checked, simulator, kernels packages benchmarks rustdoc, fuzz]
+        parts: [tests, docker, costs, checked, simulator, kernels packages benchmarks rustdoc, fuzz]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     # tests/install installs Debian 12's packages, and the tests make namespaces, mounts and cgroups.

@@ -21,6 +21,7 @@
 //! | [`workers`] | a host with several workers, and one of the release |
 //! | [`checksums`] | a host of the release gets complete TCP checksums |
 //! | [`plugins`] | today's plug-ins at an earlier daemon |
+//! | [`costs`] | a host pays no more than with the last release |
 
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
 
@@ -29,6 +30,7 @@ extern crate support;
 
 mod bytes;
 mod checksums;
+mod costs;
 mod edge_process;
 mod library;
 mod lists;

@@ -78,9 +78,18 @@ pub fn resumed<T>(mut receive: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 
 /// Returns the path of a released program, or why there is none.
 pub fn released_program(version: &str) -> Result<PathBuf, String> {
+    build_release(&[version])
+}
+
+/// As [`released_program`], for measurements.
+pub fn optimized_released_program(version: &str) -> Result<PathBuf, String> {
+    build_release(&[version, "--optimized"])
+}
+
+fn build_release(arguments: &[&str]) -> Result<PathBuf, String> {
     root()?;
     let script = Path::new(ROOT).join("tests/released/program");
-    let output = netns::Output::of(Command::new(script).arg(version));
+    let output = netns::Output::of(Command::new(script).args(arguments));
     match output.code {
         Some(0) => Ok(output.out.trim().into()),
         Some(77) => Err(output.err.trim().to_owned()),

@@ -34,10 +34,10 @@ const FIRST_PUBLISHED_PORT: u16 = 8080;
 
 /// Each host has a client. Outside are a server, the hosts' resolver, and the client of the published ports.
 pub struct RestartLab {
-    hosts: [Host; 3],
+    pub hosts: [Host; 3],
     paths: [ClientPath; 3],
-    _clients: [Container; 3],
-    _backends: Vec<Page>,
+    clients: [Container; 3],
+    backends: Vec<Page>,
     _servers: (Server, Upstream),
     _outside: Netns,
     _fabric: Fabric,
@@ -118,56 +118,74 @@ impl RestartLab {
             path.wait_open();
         }
 
-        RestartLab {
-            hosts,
-            paths,
-            _clients: clients,
-            _backends: pages,
-            _servers: servers,
-            _outside: outside,
-            _fabric: fabric,
-        }
+        RestartLab { hosts, paths, clients, backends: pages, _servers: servers, _outside: outside, _fabric: fabric }
+    }
+
+    /// Returns the number of clients and backends.
+    pub fn containers(&self) -> usize {
+        self.clients.len() + self.backends.len()
+    }
+
+    /// Lets the clients of each path make at least `count` requests, and returns what they have seen.
+    pub fn make_requests(&self, count: usize) -> [PathCounts; 3] {
+        under_load(&self.paths, |counts| {
+            // In steps, because each wait has a time limit.
+            for wanted in (0..count).step_by(REQUESTS_BETWEEN_RESTARTS).chain([count]) {
+                wait_until("requests go on", || requests_made(counts).iter().all(|made| *made >= wanted));
+            }
+        })
     }
 
     /// Restarts each host once with each of these programs, under load. Prints and returns what the clients have seen.
     pub fn restart_in_turn(&mut self, programs: &[&Path]) -> [PathCounts; 3] {
-        let counts = self.paths.each_ref().map(|path| Mutex::new(PathCounts { name: path.name, ..Default::default() }));
-
-        // Waits until the clients of each path have made some more requests.
-        let await_requests = || {
-            let made = || counts.each_ref().map(|counts| counts.lock().unwrap().requests);
-            let wanted = made().map(|before| before + REQUESTS_BETWEEN_RESTARTS);
-            wait_until("requests go on", || made().iter().zip(&wanted).all(|(made, wanted)| made >= wanted));
-        };
-
-        let is_over = &AtomicBool::new(false);
-        thread::scope(|scope| {
-            // Stops the clients after a panic too. Otherwise the scope would wait for them for ever.
-            let _stop = StopOnDrop(is_over);
-            for (path, counts) in self.paths.iter().zip(&counts) {
-                let interval = Duration::from_secs(1) * path.clients.len() as u32 / REQUESTS_PER_SECOND;
-                for (namespace, targets) in &path.clients {
-                    scope.spawn(move || call_until(is_over, namespace, targets, interval, counts));
-                }
-            }
-
-            await_requests();
+        let counts = under_load(&self.paths, |counts| {
+            await_more_requests(counts);
             for program in programs {
                 for host in &mut self.hosts {
                     assert!(host.terminate().success(), "{}", host.log());
                     host.program = program.to_path_buf();
                     host.restart();
-                    await_requests();
+                    await_more_requests(counts);
                 }
             }
         });
 
-        let counts = counts.map(|counts| counts.into_inner().unwrap());
         for path in &counts {
             println!("{} restarts, {path}", programs.len() * self.hosts.len());
         }
         counts
     }
+}
+
+/// Runs the clients until `action` returns, and returns what they have seen.
+fn under_load(paths: &[ClientPath; 3], action: impl FnOnce(&[Mutex<PathCounts>; 3])) -> [PathCounts; 3] {
+    let counts = paths.each_ref().map(|path| Mutex::new(PathCounts { name: path.name, ..Default::default() }));
+
+    let is_over = &AtomicBool::new(false);
+    thread::scope(|scope| {
+        // Stops the clients after a panic too. Otherwise the scope would wait for them for ever.
+        let _stop = StopOnDrop(is_over);
+        for (path, counts) in paths.iter().zip(&counts) {
+            let interval = Duration::from_secs(1) * path.clients.len() as u32 / REQUESTS_PER_SECOND;
+            for (namespace, targets) in &path.clients {
+                scope.spawn(move || call_until(is_over, namespace, targets, interval, counts));
+            }
+        }
+
+        action(&counts);
+    });
+
+    counts.map(|counts| counts.into_inner().unwrap())
+}
+
+fn requests_made(counts: &[Mutex<PathCounts>; 3]) -> [usize; 3] {
+    counts.each_ref().map(|counts| counts.lock().unwrap().requests)
+}
+
+/// Waits until the clients of each path have made some more requests.
+fn await_more_requests(counts: &[Mutex<PathCounts>; 3]) {
+    let wanted = requests_made(counts).map(|before| before + REQUESTS_BETWEEN_RESTARTS);
+    wait_until("requests go on", || requests_made(counts).iter().zip(&wanted).all(|(made, wanted)| made >= wanted));
 }
 
 pub fn assert_no_failure(counts: &[PathCounts]) {
