@@ -24,7 +24,11 @@ fn a_container_has_its_rules_from_its_first_packet_on_a_recreated_network() {
     eventually(host, "docker exec agent ping -c 1 -w 3 192.0.2.254 && docker logs agent | grep .");
     eventually(host, "vxmesh policy allow container:agent 192.0.2.99");
 
-    host.run("docker stop agent; docker network disconnect --force jobs agent; docker network rm jobs");
+    // The stopped container does not cost those on other networks Docker's bridge.
+    host.run(&format!("docker stop agent; docker {CREATE} shop"));
+    eventually(host, "docker run --rm --network shop busybox ip link show eth1");
+
+    host.run("docker network disconnect --force jobs agent; docker network rm jobs");
     host.kill_vxmesh();
     host.start_vxmesh();
     host.run(&format!("docker {CREATE} -o encrypted=true jobs; docker network connect jobs agent; docker start agent"));

@@ -159,14 +159,14 @@ impl NodeState {
         endpoints.filter_map(|(.., body)| body.container.as_deref().map(row_id)).into_set()
     }
 
-    /// Whether one of these containers has rules and no endpoint. It may start on any network.
-    pub fn has_stopped_with_rules(&self, engine_ids: &BTreeSet<String>) -> bool {
+    /// Those of these containers that have rules and no endpoint.
+    pub fn stopped_with_rules(&self, engine_ids: &BTreeSet<String>) -> Vec<String> {
         let mut parked = engine_ids.iter().filter(|id| self.has_parked_rules(id)).peekable();
         if parked.peek().is_none() {
-            return false;
+            return Vec::new();
         }
         let running = self.running_row_ids();
-        parked.any(|id| !running.contains(&row_id(id)))
+        parked.filter(|id| !running.contains(&row_id(id))).cloned().collect()
     }
 
     /// Replaces or deletes a row, so that the change is stored and can be undone.

@@ -13,11 +13,14 @@ use hyper::Method;
 use hyper::body::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use tokio::runtime::Handle;
 use vxmesh_controlplane::compact::CollectBTree;
 
 use super::api::DockerApiError;
 use super::events::{DockerEventActor, DockerEvents};
 use super::state::DockerDriver;
+use crate::client::encode;
 use crate::daemon::monitor::supervisor::Job;
 use crate::engine::containers::nullable;
 use crate::engine::settings::first_setting;
@@ -32,11 +35,15 @@ const CREATION_EVENTS_PATH: &str =
     "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22destroy%22%5D%7D";
 /// Unlike an inspection, a list waits for no container.
 const ALL_CONTAINERS_PATH: &str = "/containers/json?all=1";
+/// How long Join waits for a list.
+const JOIN_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ListedContainer {
     id: String,
+    #[serde(default)]
+    state: String,
     #[serde(default, deserialize_with = "nullable")]
     labels: BTreeMap<String, String>,
     #[serde(default, deserialize_with = "nullable")]
@@ -56,6 +63,15 @@ impl ListedContainer {
         first_setting(self.labels.keys())?;
         Some((self.id, Some(self.network_settings.networks.into_keys().into_set())))
     }
+
+    /// `id` and `name` are Docker's. A running container lists a network only after it has joined. If a stopped one
+    /// lists none, the choice is left to dockerd.
+    fn may_join(&self, id: &str, name: &str) -> bool {
+        let networks = &self.network_settings.networks;
+        matches!(self.state.as_str(), "running" | "paused")
+            || networks.is_empty()
+            || networks.keys().any(|network| network == name || id.starts_with(network.as_str()))
+    }
 }
 
 /// Follows dockerd until the runtime shuts down.
@@ -63,6 +79,8 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
     let mut job = docker.control.supervisor.runner(CREATIONS_JOB);
     loop {
         job.run(async { docker.follow_creations().await.or_else(DockerApiError::unless_away) }).await;
+        // A dockerd that restarts cannot be asked about its containers until it has started them.
+        docker.known().containers = None;
         job.pause().await;
     }
 }
@@ -77,14 +95,34 @@ impl DockerDriver {
         })
     }
 
-    /// Whether a stopped container has rules. No event tells when it is connected to another network, so it counts for
-    /// all. Rules that are left of removed containers or of Podman's must not cost new containers Docker's bridge.
-    pub(super) fn expects_parked_rules(&self) -> bool {
+    /// Whether the next container on a network may be a stopped one that has rules. `id` is Docker's. Rules that are
+    /// left of removed containers or of Podman's must not cost new containers Docker's bridge. Blocks.
+    pub(super) fn expects_parked_rules(&self, id: &str, has_bridge: bool) -> bool {
         let containers = self.known().containers.clone();
-        self.control.read_node(|node, _| match &containers {
-            Some(containers) => node.has_stopped_with_rules(containers),
-            None => node.parked.has_rows_without_network(),
-        })
+        let Some(containers) = containers else {
+            return self.control.read_node(|node, _| node.parked.has_rows_without_network());
+        };
+        let stopped = self.control.read_node(|node, _| node.stopped_with_rules(&containers));
+        if stopped.is_empty() {
+            return false;
+        }
+        // A needless pause is brief. But a container without the bridge also loses DOCKER-USER's protection.
+        !has_bridge || Handle::current().block_on(self.may_any_join(&stopped, id)).unwrap_or(true)
+    }
+
+    /// Asks dockerd, because no event tells when a stopped container is connected to another network.
+    async fn may_any_join(&self, containers: &[String], network: &str) -> Result<bool, DockerApiError> {
+        let api = self.api.with_timeout(JOIN_QUERY_TIMEOUT);
+        let filters = |ids: Value| encode(&json!({ "id": ids }).to_string());
+
+        // The cluster's record of a new network does not have Docker's name yet.
+        let path = format!("/networks?filters={}", filters(json!([network])));
+        let networks: Vec<Value> = api.get(&path).await?;
+        let Some(name) = networks.first().and_then(|listed| listed["Name"].as_str()) else { return Ok(true) };
+
+        let path = format!("{ALL_CONTAINERS_PATH}&filters={}", filters(json!(containers)));
+        let listed: Vec<ListedContainer> = api.get(&path).await?;
+        Ok(listed.iter().any(|container| container.may_join(network, name)))
     }
 
     /// Keeps the lists of all containers and of those with settings, for as long as the stream of events lasts.
@@ -134,6 +172,27 @@ impl DockerDriver {
         let control = self.control.clone();
         if let Err(e) = blocking(move || control.keep_labelled_networks(&networks)).await {
             tracing::warn!("cannot save the list of Docker networks whose containers have rules: {e}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stopped_container_may_join_only_its_own_networks() {
+        for (state, networks, expected) in [
+            ("exited", json!({ "jobs": {}, "shop": {} }), true),
+            ("exited", json!({ "0a1b": {} }), true),
+            ("exited", json!({}), true),
+            ("exited", json!({ "jobs": {} }), false),
+            ("restarting", json!({ "jobs": {} }), false),
+            ("running", json!({ "jobs": {} }), true),
+        ] {
+            let listed = json!({ "Id": "1", "State": state, "NetworkSettings": { "Networks": networks } });
+            let container: ListedContainer = serde_json::from_value(listed).unwrap();
+            assert_eq!(container.may_join("0a1b2c", "shop"), expected, "{state} on {networks}");
         }
     }
 }

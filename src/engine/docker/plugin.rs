@@ -203,7 +203,7 @@ impl DockerDriver {
         let network = self.network_to_join(&endpoint.network)?;
         let interface = self.take_created_interface(&endpoint.id)?;
         // The container's labels can be read only after this call, and may bring rules or a rate limit.
-        let awaits_labels = self.may_get_rules_later(&endpoint.network, &network);
+        let awaits_labels = self.may_get_rules_later(scope, &endpoint.network, &network);
         let sandbox = self.sandbox(&endpoint.sandbox_key);
 
         // A container with rules or a rate gets no interface on Docker's own bridge, by which it could bypass them.
@@ -251,12 +251,12 @@ impl DockerDriver {
     }
 
     /// Whether the next container on a network may turn out to have rules or a rate, once dockerd describes it.
-    fn may_get_rules_later(&self, docker_id: &str, network: &Id) -> bool {
+    fn may_get_rules_later(&self, scope: DriverScope, docker_id: &str, network: &Id) -> bool {
         let name = self.control.known_network(network).map(|network| network.name).unwrap_or_default();
         self.expects_labels(docker_id, &name)
             || self.control.has_label_rules()
             || self.control.awaits_description(network)
-            || self.expects_parked_rules()
+            || self.expects_parked_rules(docker_id, self.has_bridge(scope))
     }
 
     /// Records the interface, on a new thread, once dockerd has moved it into the container.

@@ -59,7 +59,7 @@ pub(super) struct DockerDriverState {
     pub(super) undone_chmod: Option<UndoneChmod>,
     /// The containers with settings among their labels, by id, each with its networks once they are known.
     pub(super) labelled: BTreeMap<String, Option<BTreeSet<String>>>,
-    /// The ids of all containers, also stopped ones. `None` until dockerd has listed them.
+    /// The ids of all containers, also stopped ones. `None` until the running dockerd has listed them.
     pub(super) containers: Option<BTreeSet<String>>,
     /// Endpoints whose labels do not hold as they are written, each with its container's id.
     pub(super) label_problems: BTreeMap<Id, (String, ActiveProblem)>,

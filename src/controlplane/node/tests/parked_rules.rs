@@ -90,8 +90,8 @@ fn only_a_stopped_container_that_still_exists_is_expected_on_all_networks() {
     let (mut host, on_red, blue) = closed_container();
     let [own, other] = ["engine-2", "engine-3"].map(|id| BTreeSet::from([id.to_owned()]));
     leave(&mut host, &on_red);
-    assert!(host.has_stopped_with_rules(&own) && !host.has_stopped_with_rules(&other));
+    assert!(!host.stopped_with_rules(&own).is_empty() && host.stopped_with_rules(&other).is_empty());
 
     rules_on_return(&mut host, &blue);
-    assert!(!host.has_stopped_with_rules(&own));
+    assert!(host.stopped_with_rules(&own).is_empty());
 }
