@@ -140,6 +140,7 @@ impl DockerDriver {
             } else {
                 self.known().containers.get_or_insert_default().remove(&id);
                 self.control.forget_container(&id);
+                self.note_removal(&attributes);
             }
 
             if first_setting(attributes.keys()).is_none() {

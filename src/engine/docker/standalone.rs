@@ -37,6 +37,8 @@ const IGNORED_OPTION_LABEL: &str = "vxmesh.option.";
 /// gets its name.
 const NAMED_SUBNETS_LABEL: &str = "vxmesh.named-subnets";
 const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
+/// "True" on the containers of `compose run`.
+const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 /// How long Compose may take from removing a network to creating it again.
 const RECREATION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -254,18 +256,26 @@ impl DockerDriver {
     }
 
     /// Whether Compose may be about to create a network with new settings in place of this one. If the old one were
-    /// back first, Compose would use that. `compose down` removes the containers too, and the next `up` needs the old
-    /// network at once.
+    /// back first, Compose would use that. After `compose down`, the next `up` needs the old network at once.
     async fn may_be_recreated(&self, network: &NetworkRecord) -> Result<bool, DockerApiError> {
         // DeleteNetwork cannot start this clock: dockerd drops a network from its list before that call.
         let since = self.known().unlisted_since.get_mut(&network.id).map(|at| *at.get_or_insert_with(Instant::now));
-        let is_just_removed = since.is_some_and(|at| at.elapsed() < RECREATION_TIMEOUT);
+        let is_just_removed = since.as_ref().is_some_and(is_recent);
         let Some(project) = network.labels.get(COMPOSE_PROJECT_LABEL).filter(|_| is_just_removed) else {
             return Ok(false);
         };
         let filters = encode(&json!({ "label": [format!("{COMPOSE_PROJECT_LABEL}={project}")] }).to_string());
         let containers: Vec<Value> = self.api.get(&format!("/containers/json?all=1&filters={filters}")).await?;
-        Ok(!containers.is_empty())
+        let has_lost_container = self.known().project_removals.get(project).is_some_and(is_recent);
+        Ok(!is_project_down(&containers, &network.name, has_lost_container))
+    }
+
+    /// Notes that dockerd has removed a container with these labels.
+    pub(super) fn note_removal(&self, labels: &BTreeMap<String, String>) {
+        let Some(project) = labels.get(COMPOSE_PROJECT_LABEL) else { return };
+        let mut known = self.known();
+        known.project_removals.retain(|_, at| is_recent(at));
+        known.project_removals.insert(project.clone(), Instant::now());
     }
 
     /// Creates in Docker each standalone network of the cluster that is not `in_docker`. `declined` has the networks
@@ -365,6 +375,20 @@ impl DockerDriver {
     }
 }
 
+fn is_recent(at: &Instant) -> bool {
+    at.elapsed() < RECREATION_TIMEOUT
+}
+
+/// Whether `compose down` has removed a network, judged by the project's remaining containers. It spares orphans, and
+/// those of profiles and of `compose run`. `up` can remove containers too, but disconnects the others from the network.
+fn is_project_down(remaining: &[Value], network: &str, has_lost_container: bool) -> bool {
+    let is_spared = |container: &Value| {
+        container["Labels"][COMPOSE_ONE_OFF_LABEL] == "True"
+            || container["NetworkSettings"]["Networks"].get(network).is_some()
+    };
+    remaining.is_empty() || (has_lost_container && remaining.iter().all(is_spared))
+}
+
 /// Builds the body of the `POST /networks/create` that makes one of the cluster's networks known to this host's
 /// dockerd.
 fn creation_request(network: &NetworkRecord) -> Value {
@@ -411,4 +435,23 @@ fn provisional(id: &str) -> String {
 fn is_provisional(name: &str) -> bool {
     let digits = name.strip_prefix("docker.");
     digits.is_some_and(|d| d.len() == 12 && d.bytes().all(|b| b.is_ascii_hexdigit()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_project_is_down_despite_the_containers_that_compose_spares() {
+        let connected = [json!({ "NetworkSettings": { "Networks": { "shop": {} } } })];
+        let disconnected = [json!({ "NetworkSettings": { "Networks": {} } })];
+        let one_off = [json!({ "Labels": { "com.docker.compose.oneoff": "True" } })];
+
+        assert!(is_project_down(&[], "shop", false));
+        assert!(is_project_down(&connected, "shop", true));
+        assert!(is_project_down(&one_off, "shop", true));
+
+        assert!(!is_project_down(&connected, "shop", false));
+        assert!(!is_project_down(&disconnected, "shop", true));
+    }
 }

@@ -48,6 +48,8 @@ pub(super) struct DockerDriverState {
     pub(super) subnets: Vec<PendingPool>,
     /// The networks without Swarm that dockerd has had, and since when its list lacks them.
     pub(super) unlisted_since: BTreeMap<Id, Option<Instant>>,
+    /// When dockerd last removed a container of each Compose project, if that was recently.
+    pub(super) project_removals: BTreeMap<String, Instant>,
     /// Why the cluster has refused networks that containers here need, by Docker's ids.
     pub(super) refused: BTreeMap<String, String>,
     /// On the Swarm leader: the problems of its networks and services.
