@@ -15,7 +15,7 @@ pub enum PeerState {
     Unheard,
     /// Down, but it may only have stalled. New flows go to a replica, and established ones wait.
     Doubted(PeerFault),
-    /// Down for longer than a stall, so UDP sessions go to a replica too. Clients without one still wait.
+    /// Down for longer than a stall, or by heavy loss, so UDP sessions go to a replica too. Clients without one wait.
     Failed(PeerFault),
     /// Down for so long that clients are refused.
     Lost(PeerFault),

@@ -60,10 +60,12 @@ impl NodeState {
             PeerFault::NoSession => self.no_session_since.get(id).copied(),
             PeerFault::PathClosed | PeerFault::Silent => self.machine.unanswered_since(id),
         };
+        let is_overdue = unanswered_since.is_some_and(|since| now >= since + STALL_LIMIT);
 
         if self.faulty_since.get(id).is_some_and(|since| now >= *since + OUTAGE_LIMIT) {
             PeerState::Lost(fault)
-        } else if unanswered_since.is_some_and(|since| now >= since + STALL_LIMIT) {
+        } else if is_overdue || self.machine.has_heavy_loss(now, id) {
+            // Heavy loss is no stall, although each stray answer restarts the clock.
             PeerState::Failed(fault)
         } else {
             PeerState::Doubted(fault)

@@ -6,6 +6,7 @@
 //! 2. All that is shared moves in one step, so nothing is slower than a service's backend.
 //! 3. During a stall below 10 s, no client is refused. Afterwards, all is as before.
 //! 4. A host behind a loss of 10 to 30 % never counts as down, so it keeps its ports and names.
+//! 5. A loss of 85 % is not taken for a series of stalls, which UDP sessions would wait out for good.
 
 mod clients;
 mod guarantees;
@@ -98,6 +99,30 @@ fn a_lossy_host_never_counts_as_down() {
             }
         }
     }
+}
+
+#[test]
+fn heavy_loss_is_not_taken_for_stalls() {
+    let mut states = Vec::new();
+    for seed in seeds() {
+        let mut lab = SharedOffersLab::new(seed);
+        let lossy = seed as usize % HOSTS;
+        let id = lab.world.hosts[lossy].id();
+
+        lab.world.network.lossy = others_than(lossy).map(|other| ((other, lossy), 850)).collect();
+        (0..20).for_each(|_| lab.run_a_second());
+        for _ in 0..WATCHED_SECONDS {
+            lab.run_a_second();
+            for client in others_than(lossy) {
+                let now = lab.world.hosts[client].clock(lab.world.now);
+                states.push(lab.node(client).peer_state(now, &id));
+            }
+        }
+    }
+
+    let down = states.iter().filter(|state| state.is_down()).count();
+    let failed = states.iter().filter(|state| state.has_failed()).count();
+    assert!(2 * failed > down, "down for {down} s in all, but failed for only {failed} s");
 }
 
 #[test]

@@ -178,6 +178,11 @@ impl ClusterState {
         self.probes.unanswered_since(id)
     }
 
+    /// Whether most probes to a member are lost, with single answers in between.
+    pub(crate) fn has_heavy_loss(&self, now: Now, id: &NodeId) -> bool {
+        self.probes.has_heavy_loss(now, id)
+    }
+
     /// Sends a probe to a member, in an IP packet of `size` bytes or the shortest possible. Returns the probe's nonce,
     /// which [`ClusterOutput::Pong`] repeats after an answer.
     pub fn send_ping(&mut self, now: Now, to: &NodeId, direction: ProbeDirection, size: u16) -> Option<u64> {

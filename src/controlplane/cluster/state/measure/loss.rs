@@ -44,6 +44,10 @@ const SPOT_CHECK_LOSSES: usize = 2;
 const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Outlasts a few lost reports.
 pub(super) const LOSS_REPORT_LIFETIME: Duration = Duration::from_secs(5);
+/// From this [`HeavyLossDetector::score`] on, most probes are lost. A loss of 30 % reaches it 1 % of the time.
+const HEAVY_LOSS_SCORE: u8 = 5;
+/// How long a score counts after the last answer. A sound path may get no further probes that would lower it.
+const HEAVY_LOSS_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The loss on a data path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,6 +56,26 @@ pub struct PathLoss {
     pub percent: u8,
     /// Whether the loss is high, and has lasted.
     pub is_lasting: bool,
+}
+
+/// Finds a path that loses most of its probes. A [`LossMeter`] takes the long gaps on such a path for outages.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct HeavyLossDetector {
+    /// Rises with each answer that follows a lost probe, and falls with each other answer. A stall adds only one.
+    score: u8,
+    expires: Now,
+}
+
+impl HeavyLossDetector {
+    pub(super) fn on_answer(&mut self, now: Now, follows_loss: bool) {
+        let score = if now < self.expires { self.score } else { 0 };
+        self.score = if follows_loss { (score + 1).min(2 * HEAVY_LOSS_SCORE) } else { score.saturating_sub(1) };
+        self.expires = now + HEAVY_LOSS_LIFETIME;
+    }
+
+    pub(super) fn is_heavy(self, now: Now) -> bool {
+        now < self.expires && self.score >= HEAVY_LOSS_SCORE
+    }
 }
 
 /// The time after a measurement that has found loss, but too little for a problem.

@@ -20,8 +20,8 @@ use vxmesh_datapath::core::pmtu::{self, PathStatus, PmtuProber};
 use vxmesh_datapath::core::release::Release;
 
 use super::loss::{
-    LOSS_PROBE_INTERVAL, LOSS_REPORT_LIFETIME, LossMeter, LossPause, LossProbeSize, MeterVerdict, PathLoss,
-    ReportedLoss,
+    HeavyLossDetector, LOSS_PROBE_INTERVAL, LOSS_REPORT_LIFETIME, LossMeter, LossPause, LossProbeSize, MeterVerdict,
+    PathLoss, ReportedLoss,
 };
 use super::path_check::{DataPathState, DirectionCheck, PathCheck, ProbeDirection};
 use super::queueing::{QueueingDetector, RaisedRtt};
@@ -62,6 +62,7 @@ struct PathTiming {
     data_rtt: Option<Duration>,
     /// When the first [`ProbeDirection::Echo`] was sent since one was last answered.
     unanswered_since: Option<Now>,
+    heavy_loss: HeavyLossDetector,
     /// The unanswered pings, the latest last.
     pings: VecDeque<PendingPing>,
     /// When the last measurement of loss has ended.
@@ -418,7 +419,9 @@ impl PathProbes {
             timing.data_rtt = Some(rtt);
         }
         if direction == ProbeDirection::Echo {
-            timing.unanswered_since = None;
+            let sent = now.saturating_sub(rtt);
+            let follows_loss = timing.unanswered_since.take().is_some_and(|since| since < sent);
+            timing.heavy_loss.on_answer(now, follows_loss);
         }
 
         let is_late = rtt >= local.timeout_for(&peer, PROBE_TIMEOUT);
@@ -561,6 +564,10 @@ impl PathProbes {
 
     pub(in crate::cluster::state) fn unanswered_since(&self, id: &NodeId) -> Option<Now> {
         self.timings.get(id)?.unanswered_since
+    }
+
+    pub(in crate::cluster::state) fn has_heavy_loss(&self, now: Now, id: &NodeId) -> bool {
+        self.timings.get(id).is_some_and(|timing| timing.heavy_loss.is_heavy(now))
     }
 
     pub(in crate::cluster::state) fn is_undecided(&self, id: &NodeId) -> bool {
