@@ -194,6 +194,24 @@ fn another_routing_table_gives_the_mtu_only_while_a_rule_leads_the_tunnel_there(
 }
 
 #[test]
+fn a_container_gets_its_mtu_back_when_a_vpn_is_turned_off() {
+    need!(root());
+    let (_router, [host, peer]) = routed_pair(Family::V4);
+    host.ok("network create app");
+    wait_network("app", &[&peer]);
+    let [here, there] = [&host, &peer].map(|host| container(host, "app", ""));
+    all_ping(&[&here, &there]);
+
+    host.ns.ip(&format!("route add default via {} table 100 mtu 1400", in_subnet(Family::V4, 1, 250)));
+    host.ns.ip("rule add pref 100 not fwmark 51820 table 100");
+    wait_until("the container adapts", || mtu(&here) == 1350);
+    wait_until("the path MTU follows", || host.nodes().iter().any(|node| node.path_mtu == Some(1400)));
+
+    host.ns.ip("rule del pref 100");
+    wait_until("the container has its MTU back", || mtu(&here) == 1450);
+}
+
+#[test]
 fn a_path_mtu_that_the_kernel_has_learned_is_not_the_hosts_mtu() {
     need!(root());
     for family in [Family::V4, Family::V6] {
