@@ -27,8 +27,8 @@ const IDLE_TIME: Duration = Duration::from_secs(120);
 const REQUESTS: usize = 1500;
 /// A count may grow by a fifth.
 const MAX_RATIO: f64 = 1.2;
-/// An idle host writes next to nothing, so one more commit would look like a large growth.
-const NEGLIGIBLE_WRITES_KIB: f64 = 256.0;
+/// Writes vary with the moments at which the kernel flushes its cache, so less growth than this says nothing.
+const WRITE_NOISE_KIB: f64 = 256.0;
 
 /// One result of the scenario, added up over the three hosts.
 struct Cost {
@@ -125,7 +125,7 @@ fn measure(phase: &str, lab: &mut RestartLab, run: impl FnOnce(&mut RestartLab))
         Cost {
             name: format!("{phase}: written to disk [KiB]"),
             value: written_kib,
-            limit: Some(NEGLIGIBLE_WRITES_KIB.max(written_kib * MAX_RATIO)),
+            limit: Some((written_kib * MAX_RATIO).max(written_kib + WRITE_NOISE_KIB)),
         },
         Cost::time(format!("{phase}: CPU time [ms]"), cpu_time),
     ]
