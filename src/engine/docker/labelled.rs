@@ -48,6 +48,16 @@ struct ListedContainer {
     labels: BTreeMap<String, String>,
     #[serde(default, deserialize_with = "nullable")]
     network_settings: ListedNetworks,
+    #[serde(default, deserialize_with = "nullable")]
+    host_config: ListedNetworkMode,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedNetworkMode {
+    /// The network that the container was created on.
+    #[serde(default)]
+    network_mode: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -64,13 +74,20 @@ impl ListedContainer {
         Some((self.id, Some(self.network_settings.networks.into_keys().into_set())))
     }
 
-    /// `id` and `name` are Docker's. A running container lists a network only after it has joined. If a stopped one
-    /// lists none, the choice is left to dockerd.
-    fn may_join(&self, id: &str, name: &str) -> bool {
+    /// The networks that the container joins at its next start. Without any, dockerd may go back to the first one.
+    fn next_networks(&self) -> Vec<String> {
         let networks = &self.network_settings.networks;
+        if networks.is_empty() {
+            vec![self.host_config.network_mode.clone()]
+        } else {
+            networks.keys().cloned().collect()
+        }
+    }
+
+    /// `id` and `name` are Docker's. A running container lists a network only after it has joined.
+    fn may_join(&self, id: &str, name: &str) -> bool {
         matches!(self.state.as_str(), "running" | "paused")
-            || networks.is_empty()
-            || networks.keys().any(|network| network == name || id.starts_with(network.as_str()))
+            || self.next_networks().iter().any(|network| network == name || id.starts_with(network.as_str()))
     }
 }
 
@@ -195,5 +212,13 @@ mod tests {
             let container: ListedContainer = serde_json::from_value(listed).unwrap();
             assert_eq!(container.may_join("0a1b2c", "shop"), expected, "{state} on {networks}");
         }
+    }
+
+    #[test]
+    fn a_stopped_container_without_networks_may_join_only_its_first_one() {
+        let listed = json!({ "Id": "1", "State": "exited", "HostConfig": { "NetworkMode": "jobs" } });
+        let container: ListedContainer = serde_json::from_value(listed).unwrap();
+        assert!(container.may_join("3d4e5f", "jobs"));
+        assert!(!container.may_join("0a1b2c", "shop"));
     }
 }
