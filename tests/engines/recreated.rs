@@ -44,6 +44,26 @@ fn a_container_has_its_rules_from_its_first_packet_on_a_recreated_network() {
 }
 
 #[test]
+fn a_restart_of_dockerd_closes_only_the_networks_of_stopped_containers_with_rules() {
+    need!(engines::can_run());
+    let host = &Host::start(&Underlay::new(), 1);
+    host.start_vxmesh();
+    host.run(&format!("docker {CREATE} jobs; docker {CREATE} other; docker {CREATE} shop"));
+    host.run("docker run --detach --restart always --name web --network shop busybox web");
+    host.run("docker run --detach --restart always --name agent --network jobs busybox web");
+    eventually(host, "vxmesh policy allow container:agent 192.0.2.99");
+
+    host.run("docker stop agent; docker network disconnect --force jobs agent; docker network rm jobs");
+    // No event tells of this, so vxmesh needs time to ask.
+    host.run("docker network connect other agent; sleep 8");
+    host.stop_docker();
+    host.start_docker();
+
+    eventually(host, "docker exec web ip link show eth1");
+    eventually(host, "docker exec agent sh -c 'ip link show eth0 && ! ip link show eth1'");
+}
+
+#[test]
 fn an_older_network_does_not_replace_one_with_other_settings() {
     need!(engines::can_run());
     let host = &Host::start(&Underlay::new(), 1);

@@ -43,11 +43,6 @@ impl ParkedTable {
         self.rows.get(container).filter(|row| row.copies.is_empty())
     }
 
-    /// Whether a container has rules, and all networks that it has left are removed.
-    pub fn has_rows_without_network(&self) -> bool {
-        self.rows.values().any(|row| row.copies.is_empty())
-    }
-
     pub(super) fn next_number(&self) -> u64 {
         self.rows.values().map(|row| row.number + 1).max().unwrap_or_default()
     }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper::Method;
 use hyper::body::Bytes;
@@ -15,6 +15,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
+use tokio::time::sleep;
 use vxmesh_controlplane::compact::CollectBTree;
 
 use super::api::DockerApiError;
@@ -37,6 +38,11 @@ const CREATION_EVENTS_PATH: &str =
 const ALL_CONTAINERS_PATH: &str = "/containers/json?all=1";
 /// How long Join waits for a list.
 const JOIN_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often dockerd is asked about the stopped containers that have rules, if there are any.
+const PARKED_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A long list is asked for less often: the pause is this many times as long as the answer took.
+const PARKED_POLL_FACTOR: u32 = 50;
+const MAX_PARKED_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -91,11 +97,21 @@ impl ListedContainer {
     }
 }
 
+fn id_filter(ids: &[String]) -> String {
+    encode(&json!({ "id": ids }).to_string())
+}
+
 /// Follows dockerd until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
     let mut job = docker.control.supervisor.runner(CREATIONS_JOB);
     loop {
-        job.run(async { docker.follow_creations().await.or_else(DockerApiError::unless_away) }).await;
+        job.run(async {
+            tokio::select! {
+                followed = docker.follow_creations() => followed.or_else(DockerApiError::unless_away),
+                () = docker.follow_parked() => Ok(()),
+            }
+        })
+        .await;
         // A dockerd that restarts cannot be asked about its containers until it has started them.
         docker.known().containers = None;
         job.pause().await;
@@ -114,10 +130,11 @@ impl DockerDriver {
 
     /// Whether the next container on a network may be a stopped one that has rules. `id` is Docker's. Rules that are
     /// left of removed containers or of Podman's must not cost new containers Docker's bridge. Blocks.
-    pub(super) fn expects_parked_rules(&self, id: &str, has_bridge: bool) -> bool {
+    pub(super) fn expects_parked_rules(&self, id: &str, name: &str, has_bridge: bool) -> bool {
         let containers = self.known().containers.clone();
         let Some(containers) = containers else {
-            return self.control.read_node(|node, _| node.parked.has_rows_without_network());
+            let known = self.known();
+            return known.parked_networks.iter().any(|network| network == name || id.starts_with(network.as_str()));
         };
         let stopped = self.control.read_node(|node, _| node.stopped_with_rules(&containers));
         if stopped.is_empty() {
@@ -130,16 +147,45 @@ impl DockerDriver {
     /// Asks dockerd, because no event tells when a stopped container is connected to another network.
     async fn may_any_join(&self, containers: &[String], network: &str) -> Result<bool, DockerApiError> {
         let api = self.api.with_timeout(JOIN_QUERY_TIMEOUT);
-        let filters = |ids: Value| encode(&json!({ "id": ids }).to_string());
 
         // The cluster's record of a new network does not have Docker's name yet.
-        let path = format!("/networks?filters={}", filters(json!([network])));
+        let path = format!("/networks?filters={}", id_filter(&[network.to_owned()]));
         let networks: Vec<Value> = api.get(&path).await?;
         let Some(name) = networks.first().and_then(|listed| listed["Name"].as_str()) else { return Ok(true) };
 
-        let path = format!("{ALL_CONTAINERS_PATH}&filters={}", filters(json!(containers)));
+        let path = format!("{ALL_CONTAINERS_PATH}&filters={}", id_filter(containers));
         let listed: Vec<ListedContainer> = api.get(&path).await?;
         Ok(listed.iter().any(|container| container.may_join(network, name)))
+    }
+
+    /// Keeps the networks of the stopped containers that have rules, for the time when dockerd cannot be asked. Never
+    /// returns.
+    async fn follow_parked(self: &Arc<DockerDriver>) {
+        let mut pause = PARKED_POLL_INTERVAL;
+        loop {
+            sleep(pause).await;
+            let began = Instant::now();
+            let Some(networks) = self.list_parked_networks().await else { continue };
+            pause = (began.elapsed() * PARKED_POLL_FACTOR).clamp(PARKED_POLL_INTERVAL, MAX_PARKED_POLL_INTERVAL);
+
+            let has_changed = self.known().parked_networks != networks;
+            if has_changed {
+                self.known().parked_networks = networks;
+                tokio::spawn(self.clone().store_labelled());
+            }
+        }
+    }
+
+    /// `None` if dockerd does not answer.
+    async fn list_parked_networks(&self) -> Option<BTreeSet<String>> {
+        let containers = self.known().containers.clone()?;
+        let stopped = self.control.read_node(|node, _| node.stopped_with_rules(&containers));
+        if stopped.is_empty() {
+            return Some(BTreeSet::new());
+        }
+        let path = format!("{ALL_CONTAINERS_PATH}&filters={}", id_filter(&stopped));
+        let listed: Vec<ListedContainer> = self.api.get(&path).await.ok()?;
+        Some(listed.iter().flat_map(ListedContainer::next_networks).into_set())
     }
 
     /// Keeps the lists of all containers and of those with settings, for as long as the stream of events lasts.
@@ -186,7 +232,10 @@ impl DockerDriver {
     /// After a reboot, dockerd starts containers before its API answers.
     async fn store_labelled(self: Arc<DockerDriver>) {
         let _turn = self.storing_labelled.lock().await;
-        let networks = self.known().labelled.values().flatten().flatten().cloned().into_set();
+        let networks = {
+            let known = self.known();
+            known.labelled.values().flatten().flatten().chain(&known.parked_networks).cloned().into_set()
+        };
         let control = self.control.clone();
         if let Err(e) = blocking(move || control.keep_labelled_networks(&networks)).await {
             tracing::warn!("cannot save the list of Docker networks whose containers have rules: {e}");

@@ -256,7 +256,7 @@ impl DockerDriver {
         self.expects_labels(docker_id, &name)
             || self.control.has_label_rules()
             || self.control.awaits_description(network)
-            || self.expects_parked_rules(docker_id, self.has_bridge(scope))
+            || self.expects_parked_rules(docker_id, &name, self.has_bridge(scope))
     }
 
     /// Records the interface, on a new thread, once dockerd has moved it into the container.

@@ -63,6 +63,8 @@ pub(super) struct DockerDriverState {
     pub(super) labelled: BTreeMap<String, Option<BTreeSet<String>>>,
     /// The ids of all containers, also stopped ones. `None` until the running dockerd has listed them.
     pub(super) containers: Option<BTreeSet<String>>,
+    /// The networks of the stopped containers that have rules, as dockerd has last listed them.
+    pub(super) parked_networks: BTreeSet<String>,
     /// Endpoints whose labels do not hold as they are written, each with its container's id.
     pub(super) label_problems: BTreeMap<Id, (String, ActiveProblem)>,
     /// Containers that are to run, and cannot get their networks, by their ids.
@@ -116,10 +118,16 @@ impl DockerDriver {
     pub(super) fn new(control: Arc<Control>, socket: &Path) -> Result<DockerDriver, Error> {
         let networks = control.engine_networks()?.into_iter().into_map();
         // The stored networks count as one container's, until dockerd lists its own.
-        let labelled = [(String::new(), Some(control.labelled_networks()?))].into();
+        let parked_networks = control.labelled_networks()?;
+        let labelled = [(String::new(), Some(parked_networks.clone()))].into();
         Ok(DockerDriver {
             api: DockerApi::new(socket),
-            known: Mutex::new(DockerDriverState { networks, labelled, ..DockerDriverState::default() }),
+            known: Mutex::new(DockerDriverState {
+                networks,
+                labelled,
+                parked_networks,
+                ..DockerDriverState::default()
+            }),
             changed: Notify::new(),
             networks_changed: Notify::new(),
             host_ports_changed: Notify::new(),

@@ -149,7 +149,7 @@ impl Control {
         self.lock().node.tables.has_label_rules()
     }
 
-    /// The engine's networks on which containers have settings among their labels.
+    /// The engine's networks on which containers have settings among their labels, or are stopped with rules.
     pub(crate) fn labelled_networks(&self) -> Result<BTreeSet<String>, Error> {
         let all = self.store.all::<BTreeSet<String>>(ENGINE_STATE)?;
         Ok(all.into_iter().find(|(key, _)| key == LABELLED_NETWORKS_KEY).map(|(_, all)| all).unwrap_or_default())
