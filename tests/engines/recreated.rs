@@ -54,8 +54,8 @@ fn a_restart_of_dockerd_closes_only_the_networks_of_stopped_containers_with_rule
     eventually(host, "vxmesh policy allow container:agent 192.0.2.99");
 
     host.run("docker stop agent; docker network disconnect --force jobs agent; docker network rm jobs");
-    // No event tells of this, so vxmesh needs time to ask.
-    host.run("docker network connect other agent; sleep 8");
+    host.run("docker network connect other agent");
+    eventually(host, r#"grep 'stopped containers with rules.*"other"' /var/log/vxmesh.log"#);
     host.stop_docker();
     host.start_docker();
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hyper::Method;
 use hyper::body::Bytes;
@@ -40,8 +40,8 @@ const ALL_CONTAINERS_PATH: &str = "/containers/json?all=1";
 const JOIN_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often dockerd is asked about the stopped containers that have rules, if there are any.
 const PARKED_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A long list is asked for less often: the pause is this many times as long as the answer took.
-const PARKED_POLL_FACTOR: u32 = 50;
+/// A long list costs dockerd CPU time, so it is asked for less often.
+const PARKED_POLL_INTERVAL_PER_CONTAINER: Duration = Duration::from_millis(50);
 const MAX_PARKED_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Deserialize)]
@@ -81,20 +81,24 @@ impl ListedContainer {
     }
 
     /// The networks that the container joins at its next start. Without any, dockerd may go back to the first one.
-    fn next_networks(&self) -> Vec<String> {
+    fn next_networks(&self) -> BTreeSet<String> {
         let networks = &self.network_settings.networks;
         if networks.is_empty() {
-            vec![self.host_config.network_mode.clone()]
+            [self.host_config.network_mode.clone()].into()
         } else {
-            networks.keys().cloned().collect()
+            networks.keys().cloned().into_set()
         }
     }
 
     /// `id` and `name` are Docker's. A running container lists a network only after it has joined.
     fn may_join(&self, id: &str, name: &str) -> bool {
-        matches!(self.state.as_str(), "running" | "paused")
-            || self.next_networks().iter().any(|network| network == name || id.starts_with(network.as_str()))
+        matches!(self.state.as_str(), "running" | "paused") || lists_network(&self.next_networks(), id, name)
     }
+}
+
+/// dockerd lists a container's network as the user has typed it: by its name, or by the start of its id.
+fn lists_network(networks: &BTreeSet<String>, id: &str, name: &str) -> bool {
+    networks.iter().any(|network| network == name || id.starts_with(network.as_str()))
 }
 
 fn id_filter(ids: &[String]) -> String {
@@ -122,7 +126,7 @@ impl DockerDriver {
     /// Whether the next container on a network may have settings among its labels. `id` is Docker's.
     pub(super) fn expects_labels(&self, id: &str, name: &str) -> bool {
         self.known().labelled.values().any(|networks| match networks {
-            Some(networks) => networks.iter().any(|network| network == name || id.starts_with(network.as_str())),
+            Some(networks) => lists_network(networks, id, name),
             // Until its networks are known, a container counts for all.
             None => true,
         })
@@ -131,12 +135,9 @@ impl DockerDriver {
     /// Whether the next container on a network may be a stopped one that has rules. `id` is Docker's. Rules that are
     /// left of removed containers or of Podman's must not cost new containers Docker's bridge. Blocks.
     pub(super) fn expects_parked_rules(&self, id: &str, name: &str, has_bridge: bool) -> bool {
-        let containers = self.known().containers.clone();
-        let Some(containers) = containers else {
-            let known = self.known();
-            return known.parked_networks.iter().any(|network| network == name || id.starts_with(network.as_str()));
+        let Some(stopped) = self.stopped_with_rules() else {
+            return lists_network(&self.known().parked_networks, id, name);
         };
-        let stopped = self.control.read_node(|node, _| node.stopped_with_rules(&containers));
         if stopped.is_empty() {
             return false;
         }
@@ -158,34 +159,41 @@ impl DockerDriver {
         Ok(listed.iter().any(|container| container.may_join(network, name)))
     }
 
-    /// Keeps the networks of the stopped containers that have rules, for the time when dockerd cannot be asked. Never
-    /// returns.
+    /// Keeps the networks of the stopped containers that have rules. A dockerd that restarts starts such containers
+    /// before it can be asked about them. Never returns.
     async fn follow_parked(self: &Arc<DockerDriver>) {
         let mut pause = PARKED_POLL_INTERVAL;
         loop {
             sleep(pause).await;
-            let began = Instant::now();
-            let Some(networks) = self.list_parked_networks().await else { continue };
-            pause = (began.elapsed() * PARKED_POLL_FACTOR).clamp(PARKED_POLL_INTERVAL, MAX_PARKED_POLL_INTERVAL);
+            let Some(stopped) = self.stopped_with_rules() else { continue };
+            pause = (PARKED_POLL_INTERVAL_PER_CONTAINER * stopped.len() as u32)
+                .clamp(PARKED_POLL_INTERVAL, MAX_PARKED_POLL_INTERVAL);
 
+            // If dockerd is going down, its last answer must stay.
+            let Ok(networks) = self.next_networks_of(&stopped).await else { continue };
             let has_changed = self.known().parked_networks != networks;
             if has_changed {
+                tracing::info!(?networks, "the Docker networks of stopped containers with rules have changed");
                 self.known().parked_networks = networks;
                 tokio::spawn(self.clone().store_labelled());
             }
         }
     }
 
-    /// `None` if dockerd does not answer.
-    async fn list_parked_networks(&self) -> Option<BTreeSet<String>> {
+    /// The ids of dockerd's containers that have rules and no endpoint. `None` until dockerd has listed its containers.
+    fn stopped_with_rules(&self) -> Option<Vec<String>> {
         let containers = self.known().containers.clone()?;
-        let stopped = self.control.read_node(|node, _| node.stopped_with_rules(&containers));
-        if stopped.is_empty() {
-            return Some(BTreeSet::new());
+        Some(self.control.read_node(|node, _| node.stopped_with_rules(&containers)))
+    }
+
+    async fn next_networks_of(&self, containers: &[String]) -> Result<BTreeSet<String>, DockerApiError> {
+        // An empty filter would select all containers.
+        if containers.is_empty() {
+            return Ok(BTreeSet::new());
         }
-        let path = format!("{ALL_CONTAINERS_PATH}&filters={}", id_filter(&stopped));
-        let listed: Vec<ListedContainer> = self.api.get(&path).await.ok()?;
-        Some(listed.iter().flat_map(ListedContainer::next_networks).into_set())
+        let path = format!("{ALL_CONTAINERS_PATH}&filters={}", id_filter(containers));
+        let listed: Vec<ListedContainer> = self.api.get(&path).await?;
+        Ok(listed.iter().flat_map(ListedContainer::next_networks).into_set())
     }
 
     /// Keeps the lists of all containers and of those with settings, for as long as the stream of events lasts.
