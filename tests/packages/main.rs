@@ -22,7 +22,7 @@ const REFUSALS: &str = include_str!("refusals.sh");
 fn machine() -> Option<Machine> {
     let tools = ["dpkg-deb", "systemctl", "unshare", "findmnt", "curl", "python3"];
     let able = support::root().and_then(|()| tools.into_iter().try_for_each(support::tool));
-    // A machine runs for a limited time, which must not pass while the packages are made.
+    // A machine waits only a limited time for its next script, so the packages are made first.
     match able.inspect(|()| _ = packages()).and_then(|()| Machine::boot()) {
         Ok(mut machine) => {
             machine.run(LAB);
