@@ -4,10 +4,14 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use serde_json::Value;
 
@@ -64,24 +68,40 @@ struct Usage {
 impl Usage {
     /// Returns `None` if the process has ended.
     fn of(pid: Pid, host: &Host) -> Option<Usage> {
-        let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
-        let (status, io) = (read("status")?, read("io")?);
-        let cpu_clock = nix::time::clock_getcpuclockid(pid).ok()?;
+        match Usage::read(pid, host) {
+            Ok(usage) => Some(usage),
+            Err(_) if kill(pid, None) == Err(Errno::ESRCH) => None,
+            // A process that is left out would make its side look cheap.
+            Err(e) => panic!("cannot read the usage of process {pid}: {e}"),
+        }
+    }
 
-        Some(Usage {
+    fn read(pid: Pid, host: &Host) -> io::Result<Usage> {
+        let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}"));
+        let (status, io) = (read("status")?, read("io")?);
+        let spent = Usage {
+            written_bytes: number(&io, "write_bytes:") as i64 - number(&io, "cancelled_write_bytes:") as i64,
+            cpu_time: nix::time::clock_getcpuclockid(pid)?.now()?.into(),
+            ..Usage::default()
+        };
+        // A process that is exiting has no memory, and holds nothing else for long.
+        if !status.contains("RssAnon:") {
+            return Ok(spent);
+        }
+
+        Ok(Usage {
             is_daemon: pid == host.pid(),
-            open_files: fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
-            threads: number(&status, "Threads:")?,
-            memory_kib: number(&status, "RssAnon:")?,
-            written_bytes: number(&io, "write_bytes:")? as i64 - number(&io, "cancelled_write_bytes:")? as i64,
-            cpu_time: cpu_clock.now().ok()?.into(),
+            open_files: fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64,
+            threads: number(&status, "Threads:"),
+            memory_kib: number(&status, "RssAnon:"),
+            ..spent
         })
     }
 }
 
-fn number(text: &str, name: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    line.split_whitespace().next()?.parse().ok()
+fn number(text: &str, name: &str) -> u64 {
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
+    value.unwrap_or_else(|| panic!("no number behind {name} in:\n{text}"))
 }
 
 /// Returns the usage of all of vxmesh's processes: daemons, edge processes and holders.
@@ -98,11 +118,17 @@ fn sent_bytes(host: &Host) -> u64 {
     links[0]["stats64"]["tx"]["bytes"].as_u64().unwrap()
 }
 
-/// Runs a phase of the scenario. Returns what the processes hold at its end, and what they have spent in it.
-fn measure(phase: &str, lab: &mut RestartLab, run: impl FnOnce(&mut RestartLab)) -> Vec<Cost> {
+/// Runs a phase of the scenario. Returns what the processes hold at its end, and what they have spent in it. `run`
+/// adds the processes that it ends to its second argument.
+fn measure(
+    phase: &str,
+    lab: &mut RestartLab,
+    run: impl FnOnce(&mut RestartLab, &mut BTreeMap<Pid, Usage>),
+) -> Vec<Cost> {
     let before = usage_by_process(&lab.hosts);
-    run(lab);
-    let after = usage_by_process(&lab.hosts);
+    let mut after = BTreeMap::new();
+    run(lab, &mut after);
+    after.extend(usage_by_process(&lab.hosts));
 
     let (mut written_bytes, mut cpu_time) = (0, Duration::ZERO);
     let not_started = Usage::default();
@@ -131,10 +157,20 @@ fn measure(phase: &str, lab: &mut RestartLab, run: impl FnOnce(&mut RestartLab))
     ]
 }
 
-/// Restarts a daemon, and returns how long it has taken from its start to its first answer.
-fn time_restart(host: &mut Host) -> Duration {
-    assert!(host.terminate().success(), "{}", host.log());
+/// Stops a daemon, and returns all that it has spent, also on its way out.
+fn stop(host: &mut Host) -> Usage {
+    let pid = host.pid();
+    kill(pid, Signal::SIGTERM).unwrap();
+    // /proc has the counters only until the process is reaped.
+    waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT).unwrap();
+    let usage = Usage::read(pid, host).unwrap();
 
+    assert!(host.terminate().success(), "{}", host.log());
+    usage
+}
+
+/// Starts a daemon again, and returns how long it has taken to its first answer.
+fn time_start(host: &mut Host) -> Duration {
     let start = Instant::now();
     host.start_again();
     wait_until_no_backoff("the daemon answers", || host.vx(&["status"]).ok());
@@ -152,14 +188,17 @@ fn run_scenario(program: &Path) -> Vec<Cost> {
 
     let sent = |lab: &RestartLab| lab.hosts.iter().map(sent_bytes).sum::<u64>();
     let sent_before = sent(&lab);
-    let mut costs = measure("idle", &mut lab, |_| sleep(IDLE_TIME));
+    let mut costs = measure("idle", &mut lab, |_, _| sleep(IDLE_TIME));
     costs.push(Cost::count("idle: traffic [KiB]".to_owned(), (sent(&lab) - sent_before) as f64 / 1024.0));
 
-    costs.extend(measure("light traffic", &mut lab, |lab| assert_no_failure(&lab.make_requests(REQUESTS))));
+    costs.extend(measure("light traffic", &mut lab, |lab, _| assert_no_failure(&lab.make_requests(REQUESTS))));
 
     let mut start_times = [Duration::ZERO; 3];
-    costs.extend(measure("restart", &mut lab, |lab| {
-        start_times = lab.hosts.each_mut().map(time_restart);
+    costs.extend(measure("restart", &mut lab, |lab, ended| {
+        start_times = lab.hosts.each_mut().map(|host| {
+            ended.insert(host.pid(), stop(host));
+            time_start(host)
+        });
         wait_agreement(&lab.hosts.each_ref());
         // A daemon that has not taken all of its containers back would look cheap.
         assert_eq!(lab.hosts[0].endpoints().len(), CONTAINERS);
