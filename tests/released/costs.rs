@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{Id, WaitPidFlag, waitid};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 use serde_json::Value;
 
@@ -20,7 +20,7 @@ use support::cluster::{container, wait_agreement};
 use support::host::{Host, binary};
 use support::lab::UNDERLAY;
 use support::restart_lab::{RestartLab, assert_no_failure};
-use support::wait_until_no_backoff;
+use support::{wait_until, wait_until_no_backoff};
 
 const CONTAINERS: usize = 100;
 /// Hosts measure their new paths, and containers solicit routers, for some time before a cluster is idle.
@@ -161,8 +161,10 @@ fn measure(
 fn stop(host: &mut Host) -> Usage {
     let pid = host.pid();
     kill(pid, Signal::SIGTERM).unwrap();
+
     // /proc has the counters only until the process is reaped.
-    waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT).unwrap();
+    let without_reaping = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+    wait_until("the daemon ends", || waitid(Id::Pid(pid), without_reaping).unwrap() != WaitStatus::StillAlive);
     let usage = Usage::read(pid, host).unwrap();
 
     assert!(host.terminate().success(), "{}", host.log());
