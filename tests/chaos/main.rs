@@ -1,7 +1,47 @@
 //! A model test on real daemons: seeded operations on three hosts, and after each one probes of every path.
 //!
-//! What the model closes is closed. What it opens works, or `status` names a problem that explains the failure.
-//! docs/internals/simulation.md describes the test.
+//! Each host has IP forwarding enabled and a masquerading bridge, like Docker's. A separate LAN host has routes to the
+//! containers' addresses through these hosts. The test covers plain, encrypted, IPv4-only and internal networks.
+//!
+//! - Traits of `support::profile`: about five per host.
+//! - Operations: attach, detach; create, update and remove a service; publish and close a port; add a subnet; deny a
+//!   container a protocol, and remove that rule; change a host's address.
+//! - Restarts, with 1 or 3 workers afterwards: clean, `kill -9`, after a failed start, after a killed start.
+//! - Faults lasting several steps: a stopped daemon, an isolated host, the data port closed in one direction, the
+//!   control port closed entirely or only for TCP, 5 to 50 % loss on the data port in one direction.
+//! - Stalls, which must not break traffic: during a fault, syncs hang on one host, or a mock of dockerd stops
+//!   answering.
+//! - Clients: containers, processes on the hosts, containers on the bridges, the LAN host.
+//! - Destinations: containers, virtual IPs, published ports of each host, hosts, the LAN host.
+//!
+//! After each step, the test probes one network path of each kind, with TCP and UDP, over IPv4 and IPv6. It also keeps
+//! about a hundred long-lived connections open. On half of them, the server sends first. The test checks that:
+//!
+//! - **Blocked paths stay blocked.** Nothing ever passes between networks, or from the LAN or a bridge into a network.
+//!   Removed ports and addresses close.
+//! - **Open paths work, or `status` reports a problem.** A path may be broken only if the test injected a fault there,
+//!   and the host at one end reports a problem with the host at the other. A service must use its reachable backends.
+//! - **A UDP session keeps its backend** across any outage or restart of up to 6 s. Every seed begins with such an
+//!   outage.
+//! - **`explain` agrees with the probes.** It runs for each probed path that starts at a container or ends at a
+//!   published port. Runs with fixed seeds check only some of these paths. `explain` may answer `untried` only during a
+//!   fault, or when a UDP probe gets no reply. If `explain` reports an open path as closed, the test retries, because a
+//!   busy machine can cause timeouts.
+//! - **`status`, `node ls`, `service ls` and `explain` agree** on each path between hosts, once that path has settled.
+//! - **`status --cluster` on any host shows every persistent problem** of the reachable hosts, and lists the
+//!   unreachable ones.
+//! - Without a fault, all hosts have the same tables, and `status` reports only stalls, full disks and services without
+//!   containers.
+//!
+//! Failed checks are retried, and a step fails after a minute without progress. The test therefore finds paths that
+//! stay broken, not the loss of single packets.
+//!
+//! `tests/run --release --test chaos` runs fixed seeds, in under a minute. With `-- --ignored --nocapture long::`, it
+//! runs new seeds of 40 steps, for half an hour or `VXMESH_CHAOS_SECONDS`.
+//!
+//! A failure prints the daemons' logs, the hosts' traits, the steps, and the differences from the model. It also prints
+//! a command that reproduces the failure with `VXMESH_CHAOS_SEED` and `VXMESH_CHAOS_STEPS`. A seed fixes the traits and
+//! the steps, but not the daemons' timing.
 //!
 //! | file | what it has |
 //! | --- | --- |

@@ -1,4 +1,21 @@
 //! Hosts behind NAT: the shipped links, relays and hole punching, between simulated routers.
+//!
+//! The routers are modelled on Linux's conntrack. The router types are 1:1, full cone, a home router, a router without
+//! a firewall, symmetric, and a router that blocks UDP. All hosts behind these routers have the same private address.
+//! Half of the hosts have several workers, and every third seed uses IPv6. The test checks that:
+//!
+//! - all 15 pairings of the first five router types connect, 12 of them directly, and no relay can read a frame
+//! - traffic resumes within 6.2 s when a host changes its public address or network, or loses a relay or direct path
+//! - peers follow a host to a new uplink while the old one stays up, even if its announcements are lost, or an attacker
+//!   races or replays them
+//! - NAT mappings with a 20 s idle timeout stay open
+//! - all hosts reconnect within 15 s after random restarts, moves and losses
+//! - an attacker without keys cannot redirect a path or get an answer by replaying, reflecting or racing datagrams
+//!
+//! `tests/namespaces/nat` also covers gossip, TCP requests and real kernel NAT.
+//!
+//! In the `household` scenario, a laptop sleeps, servers move, and arbitrary members are replaced. The test then
+//! follows the advice that `status` prints, and checks that the cluster recovers.
 
 mod host;
 mod loss;

@@ -1,4 +1,14 @@
 //! Grey failures: loss, one closed protocol or direction, stalls and a full disk.
+//!
+//! The test injects a partial fault into one host in a cluster of three to five. The fault is a stall of 1 to 10 s, a
+//! full disk, 5 to 50 % packet loss, or a blocked TCP, UDP or data port. Network faults affect one or both directions.
+//! During each fault, the test changes a policy rule. In half of the runs, it also restarts a daemon. It checks the
+//! following:
+//!
+//! - If a host's clients fail for 30 s, that host reports a problem.
+//! - No client is refused during a stall shorter than 10 s.
+//! - A host never confirms a rule that it has not received. If it still lacks the rule after 30 s, it reports a
+//!   problem.
 
 mod lab;
 mod seeded;
