@@ -75,17 +75,22 @@ fn a_backend_has_its_services_rules_from_its_first_packet_and_after_each_restart
     let host = &docker_host(&underlay);
     host.run(&format!("{CREATE_SERVICE}; vxmesh policy allow service:web 192.0.2.99"));
     let probe = "ping -c 1 -w 1 192.0.2.254 >/dev/null && echo open || echo closed; exec web 2>/dev/null";
-    host.run(&format!("{RUN} --name one --restart always busybox sh -c '{probe}'"));
+    host.run("docker export $(docker create busybox) | docker import - doomed");
+    host.run(&format!("{RUN} --name one --restart always doomed sh -c '{probe}'"));
     wait_published(&underlay, host);
 
     host.kill_vxmesh();
     host.start_vxmesh();
     wait_published(&underlay, host);
 
+    // Without its image, nothing tells any more whose label it is. Docker removes no image of a running container.
+    host.run("docker stop -t 0 one; docker rmi --force doomed; docker start one");
+    wait_published(&underlay, host);
+
     host.stop_docker();
     host.start_docker();
     wait_published(&underlay, host);
-    assert_eq!(host.run("docker logs one"), "closed\nclosed");
+    assert_eq!(host.run("docker logs one"), "closed\nclosed\nclosed");
 }
 
 #[test]

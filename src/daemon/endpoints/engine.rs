@@ -4,7 +4,7 @@
 pub(crate) mod bridge_subnet;
 mod gateway;
 mod host_access;
-mod labels;
+pub(crate) mod labels;
 pub(crate) mod podman_socket;
 pub(in crate::daemon) mod swarms;
 

@@ -62,7 +62,7 @@ impl DockerDriver {
             accepted.remove(&key);
             problem = Some(codes::label_of_image(name, abridge(&key)));
         }
-        if service_of_label(&accepted).is_some() && self.service_to_join(container, endpoint).await?.is_none() {
+        if service_of_label(&accepted).is_some() && self.service_to_join(container).await?.is_none() {
             problem = Some(codes::label_of_image(name, SERVICE_LABEL));
         }
 
@@ -81,18 +81,20 @@ impl DockerDriver {
     }
 
     /// The service that a container's own label names. An image must not take a service's clients.
-    pub(super) async fn service_to_join(
-        &self,
-        container: &ContainerInspect,
-        endpoint: Id,
-    ) -> Result<Option<String>, String> {
+    pub(super) async fn service_to_join(&self, container: &ContainerInspect) -> Result<Option<String>, String> {
         let Some(service) = service_of_label(&container.config.labels) else { return Ok(None) };
-        // Ask for the image only once: a later build or pull may remove it while the container runs.
-        if self.control.read_node(|node, _| node.labelled_backend(&endpoint).is_some()) {
+        // Ask for the image only once: a later build or pull may remove it, and the container can still be restarted.
+        if self.known().own_service_labels.contains(&container.id) {
             return Ok(Some(service.clone()));
         }
+
         let image = self.image_labels(&container.image).await.map_err(|e| e.to_string())?;
-        Ok((image.get(SERVICE_LABEL) != Some(service)).then(|| service.clone()))
+        if image.get(SERVICE_LABEL) == Some(service) {
+            return Ok(None);
+        }
+        self.known().own_service_labels.insert(container.id.clone());
+        self.store_labelled().await;
+        Ok(Some(service.clone()))
     }
 
     /// The keys of the `allow` labels that a container has from its image, and that would open the host or what the

@@ -161,7 +161,7 @@ impl DockerDriver {
         container: &ContainerInspect,
         joined: &DockerEndpointSettings,
     ) -> Result<(), Error> {
-        let labelled_service = self.service_to_join(container, endpoint).await.map_err(Error::Failed)?;
+        let labelled_service = self.service_to_join(container).await.map_err(Error::Failed)?;
         // dockerd reports a container that is shutting down like any other.
         let is_stopping = self.known().stopping.contains(&endpoint);
         let health = if is_stopping { BackendHealth::Draining } else { container.standing() };

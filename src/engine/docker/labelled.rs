@@ -23,6 +23,7 @@ use super::events::{DockerEventActor, DockerEvents};
 use super::inspect::service_of_label;
 use super::state::DockerDriver;
 use crate::client::encode;
+use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::daemon::monitor::supervisor::Job;
 use crate::engine::containers::nullable;
 use crate::engine::settings::first_setting;
@@ -203,7 +204,7 @@ impl DockerDriver {
             if has_changed {
                 tracing::info!(?networks, "the Docker networks of stopped containers with rules have changed");
                 self.known().parked_networks = networks;
-                tokio::spawn(self.clone().store_labelled());
+                self.store_labelled_later();
             }
         }
     }
@@ -222,11 +223,12 @@ impl DockerDriver {
     async fn follow_creations(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
         let mut events = DockerEvents::new(self.api.open(Method::GET, CREATION_EVENTS_PATH, "", Bytes::new()).await?);
         let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
-        let ids = listed.iter().map(|container| container.id.clone()).into_set();
+        let ids: BTreeSet<String> = listed.iter().map(|container| container.id.clone()).into_set();
+        self.known().own_service_labels.retain(|id| ids.contains(id));
         self.known().labelled = listed.into_iter().filter_map(ListedContainer::labelled).into_map();
         // Last, because Join then takes the keys of `labelled` for dockerd's ids.
         self.known().containers = Some(ids);
-        tokio::spawn(self.clone().store_labelled());
+        self.store_labelled_later();
 
         while let Some(event) = events.next().await {
             let DockerEventActor { id, attributes } = event.actor;
@@ -246,7 +248,8 @@ impl DockerDriver {
                 tokio::spawn(self.clone().find_networks(vec![id]));
             } else {
                 self.known().labelled.remove(&id);
-                tokio::spawn(self.clone().store_labelled());
+                self.known().own_service_labels.remove(&id);
+                self.store_labelled_later();
             }
         }
         Ok(())
@@ -265,19 +268,28 @@ impl DockerDriver {
             && known.as_ref() != Some(&networks)
         {
             *known = Some(networks);
-            tokio::spawn(self.clone().store_labelled());
+            self.store_labelled_later();
         }
     }
 
-    /// After a reboot, dockerd starts containers before its API answers.
-    async fn store_labelled(self: Arc<DockerDriver>) {
+    fn store_labelled_later(self: &Arc<DockerDriver>) {
+        let docker = self.clone();
+        tokio::spawn(async move { docker.store_labelled().await });
+    }
+
+    /// Stores what is known of labels. After a reboot, dockerd starts containers before its API answers.
+    pub(super) async fn store_labelled(&self) {
         let _turn = self.storing_labelled.lock().await;
-        let networks = {
+        let labels = {
             let known = self.known();
-            known.labelled.values().flatten().flatten().chain(&known.parked_networks).cloned().into_set()
+            let networks = known.labelled.values().flatten().flatten().chain(&known.parked_networks);
+            StoredLabels {
+                networks: networks.cloned().into_set(),
+                own_service_labels: known.own_service_labels.clone(),
+            }
         };
         let control = self.control.clone();
-        if let Err(e) = blocking(move || control.keep_labelled_networks(&networks)).await {
+        if let Err(e) = blocking(move || control.replace_stored_labels(&labels)).await {
             tracing::warn!("cannot save the list of Docker networks whose containers have rules: {e}");
         }
     }

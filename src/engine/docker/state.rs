@@ -16,6 +16,7 @@ use super::pending_pools::PendingPools;
 use super::replies::DriverScope;
 use super::{ids, options};
 use crate::daemon::Control;
+use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::daemon::monitor::problem::ActiveProblem;
 use crate::host::Error;
 
@@ -71,6 +72,8 @@ pub(super) struct DockerDriverState {
     pub(super) containers: Option<BTreeSet<String>>,
     /// The networks of the stopped containers that have rules, as dockerd has last listed them.
     pub(super) parked_networks: BTreeSet<String>,
+    /// See [`StoredLabels::own_service_labels`].
+    pub(super) own_service_labels: BTreeSet<String>,
     /// Endpoints whose labels do not hold as they are written, each with its container's id.
     pub(super) label_problems: BTreeMap<Id, (String, ActiveProblem)>,
     /// The endpoints whose containers have got a stop signal, and may still be shutting down.
@@ -118,7 +121,7 @@ impl DockerDriver {
     pub(super) fn new(control: Arc<Control>, socket: &Path) -> Result<DockerDriver, Error> {
         let networks = control.engine_networks()?.into_iter().into_map();
         // The stored networks count as one container's, until dockerd lists its own.
-        let parked_networks = control.labelled_networks()?;
+        let StoredLabels { networks: parked_networks, own_service_labels } = control.stored_labels()?;
         let labelled = [(String::new(), Some(parked_networks.clone()))].into();
         Ok(DockerDriver {
             api: DockerApi::new(socket),
@@ -126,6 +129,7 @@ impl DockerDriver {
                 networks,
                 labelled,
                 parked_networks,
+                own_service_labels,
                 ..DockerDriverState::default()
             }),
             pending_pools: PendingPools::default(),

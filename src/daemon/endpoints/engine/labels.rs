@@ -15,6 +15,16 @@ use crate::host::error::Error;
 use crate::host::storage::store::ENGINE_STATE;
 
 const LABELLED_NETWORKS_KEY: &str = "labelled_networks";
+const OWN_SERVICE_LABELS_KEY: &str = "own_service_labels";
+
+/// What the Docker plug-in has to remember of containers' labels, because dockerd cannot always be asked.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct StoredLabels {
+    /// The engine's networks on which containers have settings among their labels, or are stopped with rules.
+    pub(crate) networks: BTreeSet<String>,
+    /// The ids of the containers whose label `vxmesh.service` is not their image's.
+    pub(crate) own_service_labels: BTreeSet<String>,
+}
 
 impl Control {
     /// Gives a local endpoint its container's labels, rules and rate, and then lets its traffic pass.
@@ -149,16 +159,25 @@ impl Control {
         self.lock().node.tables.has_label_rules()
     }
 
-    /// The engine's networks on which containers have settings among their labels, or are stopped with rules.
-    pub(crate) fn labelled_networks(&self) -> Result<BTreeSet<String>, Error> {
-        let all = self.store.all::<BTreeSet<String>>(ENGINE_STATE)?;
-        Ok(all.into_iter().find(|(key, _)| key == LABELLED_NETWORKS_KEY).map(|(_, all)| all).unwrap_or_default())
+    pub(crate) fn stored_labels(&self) -> Result<StoredLabels, Error> {
+        let mut stored = StoredLabels::default();
+        for (key, values) in self.store.all::<BTreeSet<String>>(ENGINE_STATE)? {
+            match key.as_str() {
+                LABELLED_NETWORKS_KEY => stored.networks = values,
+                OWN_SERVICE_LABELS_KEY => stored.own_service_labels = values,
+                _ => {}
+            }
+        }
+        Ok(stored)
     }
 
-    pub(crate) fn keep_labelled_networks(&self, networks: &BTreeSet<String>) -> Result<(), Error> {
-        if self.labelled_networks()? == *networks {
+    pub(crate) fn replace_stored_labels(&self, labels: &StoredLabels) -> Result<(), Error> {
+        if self.stored_labels()? == *labels {
             return Ok(());
         }
-        self.store.commit(|changes| changes.put(ENGINE_STATE, LABELLED_NETWORKS_KEY, networks))
+        self.store.commit(|changes| {
+            changes.put(ENGINE_STATE, LABELLED_NETWORKS_KEY, &labels.networks)?;
+            changes.put(ENGINE_STATE, OWN_SERVICE_LABELS_KEY, &labels.own_service_labels)
+        })
     }
 }
