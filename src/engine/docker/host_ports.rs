@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use vxmesh_controlplane::compact::CollectBTree;
@@ -21,7 +21,9 @@ const HOST_PORTS_JOB: Job = Job::of_docker(
     "containers may be unable to reach ports published on Docker's bridges",
 );
 /// The events of many containers that start at once share one list.
-const HOST_PORTS_DELAY: Duration = Duration::from_millis(300);
+const MAX_HOST_PORTS_DELAY: Duration = Duration::from_millis(300);
+/// The delay, as a multiple of the time that the last list took. A short list comes before a script's next command.
+const HOST_PORTS_DELAY_FACTOR: u32 = 4;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -51,10 +53,13 @@ impl ListedPort {
 pub(super) async fn run(docker: Arc<DockerDriver>) {
     let mut job = docker.control.supervisor.runner(HOST_PORTS_JOB);
     loop {
+        let began = Instant::now();
         job.run(sync_ports(&docker)).await;
+        let delay = (began.elapsed() * HOST_PORTS_DELAY_FACTOR).min(MAX_HOST_PORTS_DELAY);
+
         loop {
             tokio::select! {
-                () = docker.host_ports_changed.notified() => job.run_within(HOST_PORTS_DELAY),
+                () = docker.host_ports_changed.notified() => job.run_within(delay),
                 () = job.pause() => break,
             }
         }
