@@ -33,6 +33,8 @@ const INTERRUPTED_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const FAILED_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A daemon that has not answered for so long counts as hanging. A busy one must not cost the summary.
+const DAEMON_HANG_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this time, a terminal is told why the prompt is not back.
 const DRAIN_NOTICE_DELAY: Duration = Duration::from_secs(2);
 const MAX_NAMED_PEERS: usize = 3;
@@ -140,9 +142,10 @@ impl Drain<'_> {
         let (client, endpoint, uses_host_daemon) =
             (self.client.clone(), self.endpoint.to_owned(), self.uses_host_daemon);
         background::spawn(move || _ = sender.send(backlogs_in_edge(&client, &endpoint, uses_host_daemon)))?;
+        let mut timeout = DAEMON_HANG_TIMEOUT;
         let in_edge = loop {
-            match answer.recv_timeout(MAX_DRAIN_POLL_INTERVAL) {
-                Err(RecvTimeoutError::Timeout) => {}
+            match answer.recv_timeout(timeout) {
+                Err(RecvTimeoutError::Timeout) => timeout = MAX_DRAIN_POLL_INTERVAL,
                 answered => break answered??,
             }
             if let Some(signal) = signals.and_then(CaughtSignals::take) {
