@@ -30,6 +30,9 @@ pub(crate) const AUTOMATIC_VNIS: NumberRange = NumberRange { first: FIRST_VNI as
 pub const ALL_IPV4: NumberRange = NumberRange { first: 0, last: u32::MAX as u128 };
 pub const ALL_IPV6: NumberRange = NumberRange { first: 0, last: u128::MAX };
 
+/// So many consecutive addresses of a node may all be static ones, which users have chosen.
+const MAX_STATIC_RANGE: u128 = 16;
+
 /// The cluster-wide resources with their full ranges. A network's address pools are not among them.
 pub const CLUSTER_RESOURCES: [(IpamResource, NumberRange); 3] =
     [(IpamResource::Vni, ALL_VNIS), (IpamResource::Ipv4, ALL_IPV4), (IpamResource::Ipv6, ALL_IPV6)];
@@ -118,14 +121,28 @@ fn numbers_of_family(nets: &[IpNet], is_ipv4: bool) -> RangeSet {
 }
 
 impl IpamView {
-    /// Returns the lowest free address of the part of a pool that addresses are chosen from. `used` must come
-    /// from [`used_of_pool`].
+    /// Returns the lowest free address of the part of a pool that addresses are chosen from, but former static
+    /// addresses last. `used` must come from [`used_of_pool`].
     pub fn address(&self, pool: &IpamPool) -> IpamResult<IpAddr> {
         let part = pool.part();
+        if let Some(number) = self.lowest_free_of_long_ranges(part.into()) {
+            return Ok(ipam::address(number, part));
+        }
+
         let lack = format!("no address is free in {part}");
         let remedy = "detach an endpoint, or create a network with a larger subnet";
         let block = self.lowest_free_block(&NumberRange::from(part).into(), &RangeSet::default(), 0, &lack, remedy)?;
         Ok(ipam::address(block.first, part))
+    }
+
+    /// This node's lowest free number of `part`, outside its short ranges. A node keeps a static address as such a
+    /// range, and after `docker compose down`, its container will ask for it again. A short range at the start of
+    /// `part` is not one of these: it is what is left below another node's static address.
+    fn lowest_free_of_long_ranges(&self, part: NumberRange) -> Option<u128> {
+        let owned = self.owned_ranges.get(&self.me)?.ranges.intersect(&part.into());
+        let long: RangeSet =
+            owned.iter().filter(|range| range.count() > MAX_STATIC_RANGE || range.first == part.first).collect();
+        long.subtract(&self.used).iter().next().map(|range| range.first)
     }
 
     /// Returns the lowest free VNI from 4096 up.

@@ -69,6 +69,21 @@ fn drain(pool: &IpamPool, taken: &[IpAddr]) -> (Vec<IpAddr>, String) {
 }
 
 #[test]
+fn a_former_static_address_is_given_out_last() {
+    let pool = pool("10.0.0.0/24", None);
+    let (statics, upper_half) = (nets("10.0.0.10/31"), nets("10.0.0.128/25"));
+    for (own, expected) in [
+        (&[statics, upper_half][..], "10.0.0.128"),
+        (&[statics], "10.0.0.10"),
+        // As on Docker's bridge, the host that has the first addresses begins with them.
+        (&[nets("10.0.0.0/30"), upper_half], "10.0.0.2"),
+    ] {
+        let view = IpamView { used: used_of_pool(&pool, []), ..cluster(own, &[], &[]) };
+        assert_eq!(view.address(&pool), Ok(expected.parse().unwrap()));
+    }
+}
+
+#[test]
 fn a_small_subnet_is_used_to_the_last_address() {
     let (order, full) = drain(&pool("10.0.0.0/29", None), &[]);
     let expected: Vec<IpAddr> = (2..=6).map(|n| IpAddr::from([10, 0, 0, n])).collect();
