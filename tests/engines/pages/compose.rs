@@ -52,6 +52,10 @@ fn compose_follows_the_page() {
     serves(&underlay, [a, b], 8080, 4);
     underlay.run("curl --silent --max-time 5 192.0.2.2:8080 | grep ' 192.0.2.254$'");
 
+    // Compose's names work in diagnoses, but are too vague for a change.
+    eventually(b, "vxmesh explain web db:6379");
+    b.run("! vxmesh detach db 2>/run/refusal; grep shop-db-1 /run/refusal");
+
     // The first host's replicas have the same names, and must keep their weights.
     in_shop(b, &page.next());
     in_shop(b, &page.next());

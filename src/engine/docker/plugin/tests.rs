@@ -145,6 +145,17 @@ async fn no_container_lands_on_a_strangers_network_or_escapes_a_rule() {
 }
 
 #[tokio::test]
+async fn the_option_for_ipv6_must_agree_with_the_subnets() {
+    for (value, is_accepted) in [("false", true), ("true", false)] {
+        with_host(move |host| {
+            let created = host.create_network("blog", AUTOMATIC, &json!({ "com.docker.network.enable_ipv6": value }));
+            assert_eq!(created.is_ok(), is_accepted, "{created:?}");
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn a_difference_that_only_dockerds_list_shows_starts_no_container() {
     for (subnet, options, (object, field, value), refusal) in [
         (SHOP_SUBNET, json!({}), ("/IPAM/Config/0", "Gateway", "10.201.0.9"), "has the gateway 10.201.0.1"),

@@ -6,6 +6,7 @@ use super::*;
 use crate::core::balance::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
 use crate::core::edge::message::{EdgeFlowOrigin, EdgeOrder, EdgeReport};
 use crate::core::edge::{EDGE_FLOW_PORT, EdgeFlowId, FIRST_INGRESS_FLOW, HOST_MAC, HOST_NEXT_HOP_MAC, HOST_TTL};
+use crate::core::limits::bounds::MAX_RETURN_PATHS;
 use crate::core::plan::EgressDenyList;
 use crate::core::plan::{Egress, IngressTarget};
 use crate::wire::nat::{Side, translate};
@@ -195,6 +196,23 @@ fn other_hosts_lead_clients_to_published_ports_only() {
     // VTEPs that are no members may not forward clients.
     let mut frame = segment(client(), backend_at(a()), (router, a().mac), flag::SYN);
     assert_eq!(lab.vtep(foreign(), &mut frame), FrameVerdict::Drop(DropReason::Stranger));
+}
+
+#[test]
+fn a_full_table_of_return_paths_has_its_own_drop_reason() {
+    let mut lab = published(a(), protocol::TCP);
+    let macs = (lab.router_mac(), a().mac);
+    let mut connect = |number: usize| {
+        let address = std::net::Ipv4Addr::new(198, 51, 100, number as u8);
+        let from = SocketAddr::new(address.into(), 40_000 + (number >> 8) as u16);
+        lab.vtep(member(), &mut segment(from, backend_at(a()), macs, flag::SYN))
+    };
+
+    // No time passes, so no handshake is stale.
+    for number in 0..MAX_RETURN_PATHS {
+        assert_eq!(connect(number), FrameVerdict::To(ForwardTarget::Port(A)));
+    }
+    assert_eq!(connect(MAX_RETURN_PATHS), FrameVerdict::Drop(DropReason::ReturnPathsFull));
 }
 
 #[test]
