@@ -11,6 +11,7 @@ use super::shared::{EdgeContext, EdgeEventSource};
 use super::state::EdgeState;
 use super::udp_recv::{UDP_PROXY_RECV_BATCH, UdpRecvBuffers};
 use crate::core::edge::message::{EdgeQuotaReached, EdgeReport};
+use crate::sys::batching::Batching;
 
 /// How often timeouts are checked.
 const EDGE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,6 +23,8 @@ const EDGE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const EDGE_IDLE_TIMEOUT_WITH_PORTS: Duration = Duration::from_secs(60);
 /// Batches of datagrams that one socket may relay before the next socket has its turn.
 const UDP_BATCHES_PER_TURN: usize = 4;
+/// A single client causes about one event for each wait.
+const MIN_EVENTS_PER_BATCH: usize = 2;
 
 impl EdgeState {
     /// The event loop of the edge process. Runs until the daemon orders it to stop, until a new edge process has taken
@@ -30,13 +33,14 @@ impl EdgeState {
         // Register the process's sockets with epoll.
         self.watch()?;
         let mut events = Events::with_capacity(1024);
+        let mut batching = Batching::new(MIN_EVENTS_PER_BATCH);
         let mut last_sweep = self.shared.now;
         let mut last_needed = self.shared.now;
         let mut has_more_work = false;
 
         while !self.stopped && self.shared.now.duration_since(last_needed) < self.idle_timeout() {
             let timeout = self.poll_timeout(has_more_work);
-            if let Err(e) = self.poll.poll(&mut events, Some(timeout))
+            if let Err(e) = batching.wait(Some(timeout), |timeout| self.poll.poll(&mut events, timeout))
                 && e.kind() != io::ErrorKind::Interrupted
             {
                 return Err(e);
@@ -45,6 +49,7 @@ impl EdgeState {
             self.shared.now = Instant::now();
             for event in &events {
                 self.event(event);
+                batching.add_items(1);
             }
             // Continue the work that was cut short for fairness, which edge-triggered epoll does not report again.
             has_more_work = self.resume();

@@ -88,6 +88,11 @@ fn program() -> Result<BpfProgram, Error> {
     }
     rules.insert(libc::SYS_ioctl, ioctls);
 
+    // A thread may change only its own scheduling policy.
+    for call in [libc::SYS_sched_getattr, libc::SYS_sched_setattr] {
+        rules.insert(call, vec![SeccompRule::new(vec![argument(0, Eq, 0)?])?]);
+    }
+
     let refusal = SeccompAction::Errno(libc::EPERM as u32);
     let filter = SeccompFilter::new(rules, refusal, SeccompAction::Allow, ARCH.try_into()?)?;
     Ok(filter.try_into()?)
@@ -96,4 +101,22 @@ fn program() -> Result<BpfProgram, Error> {
 /// A condition on a system call's argument of 32 bits, counted from 0.
 fn argument(index: u8, operator: SeccompCmpOp, value: libc::c_int) -> Result<SeccompCondition, Error> {
     Ok(SeccompCondition::new(index, SeccompCmpArgLen::Dword, operator, value as u64)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use crate::sys::priority::ForwardingPolicy::{Batching, Preempting};
+    use crate::sys::priority::{change_policy, raise_for_forwarding};
+
+    #[test]
+    fn a_thread_can_batch_under_the_filter() {
+        let thread = thread::spawn(|| {
+            raise_for_forwarding();
+            super::apply().unwrap();
+            change_policy(Preempting, Batching)
+        });
+        assert_eq!(thread.join().unwrap().unwrap(), Batching);
+    }
 }

@@ -33,7 +33,29 @@ fn try_raise() -> io::Result<()> {
     set_own_attributes(libc::sched_attr { sched_nice: nice, ..attributes }).or_else(|_| set_own_attributes(attributes))
 }
 
-fn own_attributes() -> io::Result<libc::sched_attr> {
+/// The two policies between which a thread that carries frames switches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ForwardingPolicy {
+    Preempting = libc::SCHED_OTHER as isize,
+    /// A woken thread waits until the running one sleeps, or has used its slice.
+    Batching = libc::SCHED_BATCH as isize,
+}
+
+/// Changes the calling thread's policy, and keeps its slice and nice value. Returns what to pass as `current` next
+/// time. A policy that the operator has set since [`raise_for_forwarding`] stays.
+pub(crate) fn change_policy(current: ForwardingPolicy, wanted: ForwardingPolicy) -> io::Result<ForwardingPolicy> {
+    let attributes = own_attributes()?;
+    // chrt(1) clears the flag, so this also tells the operator's SCHED_BATCH from ours.
+    let has_own_flag = attributes.sched_flags & libc::SCHED_FLAG_RESET_ON_FORK as u64 != 0;
+    if !has_own_flag || attributes.sched_policy != current as u32 {
+        return Ok(ForwardingPolicy::Preempting);
+    }
+
+    set_own_attributes(libc::sched_attr { sched_policy: wanted as u32, ..attributes })?;
+    Ok(wanted)
+}
+
+pub(super) fn own_attributes() -> io::Result<libc::sched_attr> {
     // SAFETY: sched_attr has only integers, for which zero is a value.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     let size = size_of_val(&attributes);
@@ -66,5 +88,27 @@ mod tests {
 
         assert_eq!((own.sched_nice, own.sched_flags), (19, libc::SCHED_FLAG_RESET_ON_FORK as u64));
         assert_ne!(child.sched_runtime, FORWARDING_SLICE.as_nanos() as u64);
+    }
+
+    #[test]
+    fn a_change_of_policy_keeps_what_the_operator_has_set_meanwhile() {
+        use ForwardingPolicy::{Batching, Preempting};
+
+        let thread = thread::spawn(|| {
+            try_raise().unwrap();
+            rustix::process::setpriority_process(None, 19).unwrap();
+            let raised = own_attributes().unwrap();
+            assert_eq!(change_policy(Preempting, Batching).unwrap(), Batching);
+            let batching = own_attributes().unwrap();
+            assert_eq!(batching.sched_policy, libc::SCHED_BATCH as u32);
+            assert_eq!((batching.sched_nice, batching.sched_runtime), (19, raised.sched_runtime));
+
+            set_own_attributes(libc::sched_attr { sched_policy: libc::SCHED_IDLE as u32, ..raised }).unwrap();
+            for (current, wanted) in [(Batching, Preempting), (Preempting, Batching)] {
+                assert_eq!(change_policy(current, wanted).unwrap(), Preempting);
+                assert_eq!(own_attributes().unwrap().sched_policy, libc::SCHED_IDLE as u32);
+            }
+        });
+        thread.join().unwrap();
     }
 }

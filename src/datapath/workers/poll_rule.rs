@@ -36,6 +36,8 @@ const PAUSE_WAITS: u8 = 31;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TurnTraffic {
     volume: TrafficVolume,
+    /// Unlike in `volume`, a super-frame counts once.
+    pub(super) frames: usize,
     /// Whether any frame was more than a bare TCP acknowledgement.
     has_data: bool,
     /// Whether data has reversed its direction at a TAP.
@@ -47,6 +49,7 @@ impl TurnTraffic {
     #[inline(always)]
     pub(super) fn add(&mut self, observed: &ObservedFrame, data_direction: &mut TapDirection) {
         self.volume += observed.volume;
+        self.frames += 1;
         if !is_bare_ack(observed) {
             self.has_data = true;
             self.has_reply |= *data_direction != observed.way;

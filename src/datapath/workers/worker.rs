@@ -17,10 +17,13 @@ use super::shared::SharedByShards;
 use super::worker_pool::{STOP_WORKER_TOKEN, WorkerPool};
 use crate::core::Now;
 use crate::core::shard::{PerShard, ShardId};
+use crate::sys::batching::Batching;
 use crate::sys::priority;
 
 /// Most events of one epoll_wait(2).
 const WORKER_EPOLL_EVENTS: usize = 256;
+/// A single client causes up to three frames at TAPs for each wait, and one stream about four.
+const MIN_FRAMES_PER_BATCH: usize = 6;
 
 /// Starts the thread of the common shard. With one worker, this thread is the worker.
 pub(super) fn start_common(mut shard: Shard) -> io::Result<JoinHandle<()>> {
@@ -134,26 +137,30 @@ fn work(pool: &WorkerPool, number: usize, mut poll: Poll, mut buffers: WorkerBuf
 struct EpollWaiter {
     shared: Arc<SharedByShards>,
     busy_poll: BusyPoll,
+    batching: Batching,
     polled: Events,
 }
 
 impl EpollWaiter {
     fn new(shared: Arc<SharedByShards>) -> EpollWaiter {
         let busy_poll = BusyPoll::new(shared.busy_poll);
-        EpollWaiter { shared, busy_poll, polled: Events::with_capacity(WORKER_EPOLL_EVENTS) }
+        let batching = Batching::new(MIN_FRAMES_PER_BATCH);
+        EpollWaiter { shared, busy_poll, batching, polled: Events::with_capacity(WORKER_EPOLL_EVENTS) }
     }
 
-    /// Runs a turn of `shard`, whose traffic decides whether the next wait polls. Returns whether the shard goes on.
+    /// Runs a turn of `shard`, whose traffic decides how the thread waits. Returns whether the shard goes on.
     fn give_turn(&mut self, shard: &mut Shard) -> bool {
         let goes_on = shard.turn().is_continue();
-        self.busy_poll.record_turn(mem::take(&mut shard.forwarder.ports.turn_traffic));
+        let traffic = mem::take(&mut shard.forwarder.ports.turn_traffic);
+        self.busy_poll.record_turn(traffic);
+        self.batching.add_items(traffic.frames);
         goes_on
     }
 
     /// Waits for events, until `due` at most. Returns whether the thread can go on.
     fn wait(&mut self, due: Option<Now>, poll: &mut Poll) -> bool {
         let timeout = due.map(|due| due.saturating_sub(self.shared.now()));
-        match self.busy_poll.wait(poll, &mut self.polled, timeout) {
+        match self.batching.wait(timeout, |timeout| self.busy_poll.wait(poll, &mut self.polled, timeout)) {
             Err(e) if e.kind() != io::ErrorKind::Interrupted => {
                 tracing::error!("the data plane cannot wait for frames: {e}");
                 false
