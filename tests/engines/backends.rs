@@ -133,11 +133,14 @@ mod long {
         let released = support::released_program("0.7");
         need!(released.clone().map(drop));
         let underlay = Underlay::new();
-        let new = &docker_host(&underlay);
-        let old = &Host::start(&underlay, 2);
+        let (new, old) = (&Host::start(&underlay, 1), &Host::start(&underlay, 2));
         old.run(&format!("ln -s {} /run/bin/vxmesh", released.unwrap().display()));
         old.start_vxmesh();
-        old.run(&format!("vxmesh cluster join --token {} {}", new.run("vxmesh cluster token --quiet"), new.address()));
+        new.start_vxmesh();
+        // A cluster of 0.8 would not admit 0.7.
+        new.run(&format!("vxmesh cluster join --token {} {}", old.run("vxmesh cluster token --quiet"), old.address()));
+        new.run("vxmesh network create shop");
+        eventually(new, "docker network inspect shop");
 
         // 0.7 would refuse the update if the container had kept its alias.
         new.run(&format!("{RUN} --name one --network-alias web busybox web"));

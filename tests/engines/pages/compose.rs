@@ -102,7 +102,9 @@ mkdir -p var/lib/nginx
 echo root:x:0:0::/: >etc/passwd; echo root:x:0: >etc/group
 echo 'user root; daemon off; pid /pid; error_log stderr; events {}
     http { access_log off; server { listen 80; return 200 "$hostname $remote_addr\n"; } }' >nginx.conf
-tar -c . | docker import --change 'CMD ["nginx", "-c", "/nginx.conf"]' --change 'STOPSIGNAL SIGQUIT' - nginx
+tar -c . | docker import --change 'CMD ["nginx", "-c", "/nginx.conf"]' - imported
+# Docker 20.10 cannot set a stop signal in an import.
+docker commit $(docker create --stop-signal SIGQUIT imported) nginx
 "#;
     const NGINX: &str = "/usr/local/lib/vxmesh-tests/nginx";
     const REQUESTS_PER_SECOND: u32 = 50;
