@@ -18,12 +18,15 @@ use super::report::{
     TrafficLink,
 };
 use crate::core::Now;
-use crate::core::conntrack::{EvictionOrder, EvictionVictim, RoomRequest};
+use crate::core::conntrack::{EvictionOrder, EvictionVictim, FlowKind, RoomRequest};
 use crate::core::stats::traffic::{TrafficTotals, TrafficVolume};
 use crate::wire::frame::View;
 
 /// The number of a container's hash tables. Rehashing or sweeping a single large one would stall the worker.
 pub(crate) const TABLES_PER_ACCOUNT: usize = 16;
+/// An eighth of the host's table. A sweep takes quiet UDP sessions, which may well be alive, only from a container with
+/// more records.
+pub(super) const LARGE_CONTAINER_RECORDS: usize = 31_250;
 /// The maximum number of ended connections in a report.
 const MAX_REPORTED_ENDED: usize = 10_000;
 /// Open connections are only named in a report with fewer connections than this.
@@ -169,10 +172,13 @@ impl ContainerAccount {
         self.draft.end(&mut record, now, &|_, _| None);
     }
 
-    /// Evicts up to `count` records that are no longer in use.
+    /// Evicts up to `count` records that are no longer in use. A small container keeps its sessions.
     pub(super) fn evict_finished(&mut self, hasher: &ConnectionHasher, count: usize, now: Now) {
         for _ in 0..count {
             let Some(victim) = self.victim(hasher, now).filter(|victim| !victim.rank.is_in_use(now)) else { return };
+            if victim.rank.kind == FlowKind::Session && self.len <= LARGE_CONTAINER_RECORDS {
+                return;
+            }
             self.evict(hasher, victim.key, now);
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use proptest::collection::vec;
 use proptest::sample::select;
 
+use super::super::account::LARGE_CONTAINER_RECORDS;
 use super::super::*;
 use crate::core::balance::reset;
 use crate::core::frames::envelope::FrameEnvelope;
@@ -470,6 +471,24 @@ fn finished_flows_leave_room_for_other_shards_only_if_the_hosts_table_is_nearly_
     wall.wait(5);
 
     assert_eq!(wall.table.of_host.0.load(Relaxed), NEARLY_FULL_RECORDS - 1);
+}
+
+#[test]
+fn only_a_large_container_loses_quiet_sessions_while_the_hosts_table_has_room() {
+    for sessions in [3000, LARGE_CONTAINER_RECORDS + 100] {
+        let mut wall = Firewall::new(&["deny ingress any"]);
+        let calls: Vec<Call> = (0..sessions).map(|n| call(10_000 + n as u16, "10.0.0.3:5060")).collect();
+        for _ in 0..2 {
+            calls.iter().for_each(|call| wall.udp(Sent, *call).unwrap());
+            wall.wait(3);
+        }
+
+        wall.table.of_host.add(NEARLY_FULL_RECORDS);
+        wall.wait(35);
+
+        let alive = calls.iter().filter(|call| wall.udp(Received, **call).is_ok()).count();
+        assert_eq!(alive, sessions.min(LARGE_CONTAINER_RECORDS));
+    }
 }
 
 #[test]
