@@ -79,7 +79,7 @@ impl UdpProxy {
                 shared.shortages.record(EdgeShortage::Ports);
                 return None;
             };
-            self.evict_socket(&victim, shared);
+            self.evict_socket(&victim, self.ports.max_container_sockets, shared);
         }
 
         // The socket counts against the container's quota as an open connection does.
@@ -102,13 +102,13 @@ impl UdpProxy {
         let victim = shared.quotas.exhausted(user).and_then(|who| self.ports.victim_for_connection(who, shared));
         let Some(victim) = victim else { return shared.quotas.add(user).is_ok() };
 
-        self.evict_socket(&victim, shared);
+        self.evict_socket(&victim, shared.quotas.most(), shared);
         shared.quotas.keep(user, true);
         true
     }
 
-    fn evict_socket(&mut self, victim: &SocketVictim, shared: &mut EdgeContext) {
-        self.ports.record_eviction(victim, shared.now);
+    fn evict_socket(&mut self, victim: &SocketVictim, limit: usize, shared: &mut EdgeContext) {
+        self.ports.record_eviction(victim, limit, shared.now);
         // The last release closes the socket, even one that a handover has left without flows.
         self.ports.hold(victim.key);
         self.end_flows_of(victim.key, shared);

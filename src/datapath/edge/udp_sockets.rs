@@ -43,7 +43,7 @@ pub(super) struct OuterUdpSockets {
     /// The number of sockets at each published port of the host.
     published: BTreeMap<u16, usize>,
     /// So many of the host's ports may go to containers' sockets.
-    max_container_sockets: usize,
+    pub(super) max_container_sockets: usize,
     /// Of containers' sockets.
     eviction: EvictionOrder<u32, QuotaKey>,
     /// Who has last lost a socket that was in use, for the next report.
@@ -165,19 +165,22 @@ impl OuterUdpSockets {
         if !shared.quotas.may_displace_container(user) {
             return None;
         }
-        self.victim(RoomRequest { user, flows: shared.quotas.flows_of(user), now: eviction_time(shared.now) })
+        let now = eviction_time(shared.now);
+        let victim = self.victim(RoomRequest { user, flows: shared.quotas.flows_of(user), now })?;
+        // A VPN's only socket would find no place again once TCP has taken it.
+        (!self.eviction.is_session_of_small_user(&victim.rank, now)).then_some(victim)
     }
 
     fn victim(&mut self, request: RoomRequest<QuotaKey>) -> Option<SocketVictim> {
         self.eviction.victim(request, self.containers.values().copied(), &|number| self.ports.get(&number)?.rank())
     }
 
-    /// Records for `status` that a socket is about to be evicted, if it is still in use.
-    pub(super) fn record_eviction(&mut self, victim: &SocketVictim, now: Instant) {
+    /// Records for `status` that `limit` is about to evict a socket, if that is still in use.
+    pub(super) fn record_eviction(&mut self, victim: &SocketVictim, limit: usize, now: Instant) {
         if let QuotaKey::Here(by) = victim.rank.user
             && victim.rank.is_in_use(eviction_time(now))
         {
-            let most = self.containers.len().try_into().unwrap_or(u32::MAX);
+            let most = limit.try_into().unwrap_or(u32::MAX);
             self.limit_reached = Some(EdgeQuotaReached { by, most, udp: true });
         }
     }

@@ -113,6 +113,33 @@ fn finished_udp_sockets_make_room_for_tcp_in_both_directions() {
     });
 }
 
+#[test]
+fn a_udp_session_outlasts_its_containers_surplus_connections() {
+    need!(root());
+    let fabric = Fabric::new();
+    let (_files, program) = with_memory(8 << 10);
+    let host = Host::start_program(&program, fabric.plug(1), Fabric::vtep(1), &[], None);
+    let (container, outside) = (Netns::new("box"), fabric.plug(OUTSIDE));
+    host.ok("network create red --subnet 10.1.0.0/24");
+    host.attach("red", &container, "");
+    let _mirror = AddressMirror::start(&outside);
+    let away = SocketAddr::new(Fabric::vtep(OUTSIDE), PORT);
+    let session = container.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    session.set_read_timeout(Some(support::SHORT_WAIT)).unwrap();
+    let ask = || session.send_to(b"?", away).and_then(|_| session.recv(&mut [0; 100])).unwrap();
+    ask();
+
+    let mut held = Vec::new();
+    wait_until("the container has used up its share", || {
+        ask();
+        let connect = || TcpStream::connect_timeout(&away, std::time::Duration::from_secs(1)).ok();
+        container.enter(|| held.extend((0..100).map_while(|_| connect())));
+        host.has_problem("edge_tcp_quota", &[container.name()])
+    });
+
+    ask();
+}
+
 /// Two hosts with an underlay of this MTU, and everything that containers do with the outside.
 fn narrow(mtu: u16, vteps: fn(u8) -> IpAddr, options: &str) {
     let what = format!("{mtu} {} {options}", vteps(1));

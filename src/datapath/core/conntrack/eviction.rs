@@ -21,7 +21,7 @@ const ACTIVE_FLOW_TIME: Duration = Duration::from_secs(2);
 /// Linux's `nf_conntrack_udp_timeout`, within which VPNs and phones send their keepalives.
 const SESSION_KEEPALIVE_TIME: Duration = Duration::from_secs(30);
 /// A user with more UDP flows loses its finished exchanges even to a larger user, such as a proxy with many
-/// connections.
+/// connections. One with fewer is not the reason why a table is full.
 const SMALL_USER_FLOWS: usize = 256;
 /// Flows whose last packets lie within one such slot count as equally idle. A queue's cost therefore depends on the
 /// timeouts, and not on the number of flows.
@@ -171,6 +171,14 @@ impl<K: Copy, U: Copy + Ord> EvictionOrder<K, U> {
     ) -> Option<EvictionVictim<K, U>> {
         let queues = self.0.get_or_insert_with(|| Box::new(EvictionQueues::of_table(keys, rank_of)));
         queues.finished_tcp(request.now, rank_of).or_else(|| queues.udp_victim(request, rank_of))
+    }
+
+    /// Whether a victim is a session in use, and one of its user's few UDP flows.
+    pub(crate) fn is_session_of_small_user(&self, victim: &FlowRank<U>, now: Now) -> bool {
+        let udp_flows = self.0.as_ref().and_then(|queues| queues.udp_flows.get(&victim.user));
+        victim.kind == FlowKind::Session
+            && victim.is_in_use(now)
+            && udp_flows.is_none_or(|flows| *flows <= SMALL_USER_FLOWS)
     }
 }
 
