@@ -9,6 +9,8 @@ pub(crate) enum SavePriority {
     Established,
     /// A UDP flow with replies. The client's next datagram begins a new flow, maybe to another backend.
     Replied,
+    /// One datagram each way, which is most likely all.
+    SingleExchange,
     /// Flows whose packets pass without them, or that have not carried anything yet.
     Other,
 }

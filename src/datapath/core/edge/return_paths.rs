@@ -70,7 +70,8 @@ impl<V> ReturnPath<V> {
     fn save_priority(&self, flow_key: &FlowKey) -> SavePriority {
         match self.rank(flow_key).kind {
             FlowKind::Connection => SavePriority::Established,
-            FlowKind::Exchange | FlowKind::Session if self.packets.has_reply() => SavePriority::Replied,
+            FlowKind::Session if self.packets.has_reply() => SavePriority::Replied,
+            FlowKind::Exchange if self.packets.has_reply() => SavePriority::SingleExchange,
             _ => SavePriority::Other,
         }
     }

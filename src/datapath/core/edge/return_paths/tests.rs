@@ -175,3 +175,14 @@ fn a_checkpoint_has_established_connections_first_and_then_the_oldest_answered_u
 
     assert_eq!(saved, [2, 3, 500, 501, 502].map(|client| ends(client).outside).into());
 }
+
+#[test]
+fn a_checkpoint_has_a_young_session_before_older_single_exchanges() {
+    let mut paths = ReturnPaths::new(1);
+    let by = SocketAddr::new(HOST, 5000);
+    assert!((0..100).chain([99]).all(|client| exchange(&mut paths, udp(client), by, Now::ZERO)));
+
+    let saved = BTreeSet::from_iter(paths.save(2, Now::ZERO).map(|path| path.outside));
+
+    assert_eq!(saved, [0, 99].map(|client| ends(client).outside).into());
+}
