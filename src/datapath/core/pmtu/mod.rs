@@ -94,6 +94,8 @@ struct PmtuPeer {
     confirmed: Option<u16>,
     /// The size that was confirmed before the ceiling fell below it.
     above_ceiling: Option<u16>,
+    /// What of that size fits under the ceiling again. It comes back if the peer is silent, and an answer discards it.
+    restorable: Option<u16>,
     /// The smallest size that is too large.
     refused: Option<u16>,
     /// `None` at rest.
@@ -165,18 +167,26 @@ impl<K: Copy + Ord> PmtuProber<K> {
         peer.timeout = peer.timeout.max(self.settings.timeout);
         peer.pending.retain(|(_, size, _)| *size <= ceiling);
 
-        // A rising ceiling brings back the size from before it fell. A peer that is off answers no probe, and would
-        // otherwise keep the MTU of a VPN that was on for a moment.
-        let largest = peer.confirmed.max(peer.above_ceiling);
+        let largest = peer.confirmed.max(peer.restorable).max(peer.above_ceiling);
         peer.above_ceiling = largest.filter(|size| *size > ceiling);
-        let known = if has_risen { largest } else { peer.confirmed };
-        if let Some(size) = known.map(|size| size.min(ceiling))
-            && peer.confirmed != Some(size)
+        peer.restorable = if has_risen { largest } else { peer.restorable }.map(|size| size.min(ceiling));
+        if peer.confirmed > Some(ceiling) {
+            peer.confirmed = Some(ceiling);
+            self.changed.insert(id, ceiling);
+        }
+        self.restore_size_if_silent(id);
+        self.try_size(now, id, ceiling);
+    }
+
+    /// Gives a silent peer its size from before the ceiling fell. It would otherwise keep the MTU of a VPN that was on
+    /// for a moment. A peer that answers is measured anew, because the path may be another one by now.
+    fn restore_size_if_silent(&mut self, id: K) {
+        if let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.is_silent())
+            && let Some(size) = peer.restorable.take().filter(|size| Some(*size) > peer.confirmed)
         {
             peer.confirmed = Some(size);
             self.changed.insert(id, size);
         }
-        self.try_size(now, id, ceiling);
     }
 
     /// Lets the probes to a peer wait for longer than [`PmtuSettings::timeout`].
@@ -329,6 +339,7 @@ impl<K: Copy + Ord> PmtuProber<K> {
 
         let size = trial.size;
         if trial.losses < MAX_PMTU_PROBES {
+            self.restore_size_if_silent(id);
             return self.send(now, id, [size, 0]);
         }
         peer.refused = Some(size);
@@ -393,6 +404,7 @@ impl PmtuPeer {
     fn record_answer(&mut self, round_trip: Duration) {
         self.timeouts = 0;
         self.waits = None;
+        self.restorable = None;
         self.round_trip = Some(round_trip);
     }
 

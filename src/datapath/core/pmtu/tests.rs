@@ -290,6 +290,22 @@ fn a_silent_peer_gets_its_size_back_when_the_ceiling_rises_again() {
     assert_eq!(path.confirmed(), Some(1400));
 }
 
+#[test]
+fn a_size_from_before_the_ceiling_fell_comes_back_only_if_no_probe_can_tell() {
+    for (loss, size) in [(0, 1400), (100, 1500)] {
+        let mut path = SimulatedPath::new(1500, 1500, 0, 1);
+        path.settle(seconds(60));
+        path.prober.peer(path.now, PEER, 1280);
+        path.settle(seconds(4));
+
+        (path.mtu, path.loss) = (1400, loss);
+        path.prober.peer(path.now, PEER, 1500);
+
+        assert_eq!(path.settle(seconds(90)), Some(size));
+        assert_eq!(path.changes().into_iter().max(), Some(size));
+    }
+}
+
 /// Checks only the reachability, and returns the sizes of the probes within `time`. Puts off the regular checks.
 fn probes_for_reachability(path: &mut SimulatedPath, time: Duration) -> Vec<u16> {
     path.probes.clear();
