@@ -1,12 +1,12 @@
 //! Allowed address pairs: addresses that containers may use besides their own (`attach --allow-address`).
 //!
 //! If several containers may use an address, as with VRRP, one holds it at a time. The workers learn which from ARP
-//! and ND.
+//! and ND. A former holder may have kept the address, so the answer to a probe counts for less than an announcement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -22,13 +22,6 @@ use crate::wire::mac::Mac;
 const HOLDER_REACHABLE_TIME: Duration = Duration::from_secs(30);
 /// How long the holder has to answer, before the other candidates are asked too (RETRANS_TIMER).
 const HOLDER_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Whom to ask about an address whose entry is old.
-pub(crate) enum HolderProbe {
-    /// The holder comes first. If a former one has kept the address too, its answer must not take the traffic back.
-    Holder(Neighbor),
-    AllCandidates,
-}
 
 /// A longest-prefix-match table of a network's allowed addresses.
 #[derive(Clone, Debug)]
@@ -143,8 +136,8 @@ impl AllowedAddressTable {
         }
     }
 
-    /// The probe that is due for an address, if any. Of several workers, only one gets it.
-    pub(super) fn take_due_probe(&self, ip: IpAddr, now: Now) -> Option<HolderProbe> {
+    /// Where to ask now who holds an address, if a probe is due. Of several workers, only one gets it.
+    pub(super) fn take_due_probe(&self, ip: IpAddr, now: Now) -> Option<Vec<ForwardTarget>> {
         let holders = self.holders.by_address.load();
         let entry = holders.get(&ip)?;
         let due = entry.probe_due_ms.load(Relaxed);
@@ -152,30 +145,49 @@ impl AllowedAddressTable {
             return None;
         }
 
-        let is_unanswered = entry.awaits_answer.load(Relaxed);
-        let pause = if is_unanswered { HOLDER_REACHABLE_TIME } else { HOLDER_PROBE_TIMEOUT };
+        let asks_all = entry.state.load(Relaxed) == HOLDER_ASKED || !self.may_have(ip, &entry.by);
+        let (state, pause) =
+            if asks_all { (HOLDER_SILENT, HOLDER_REACHABLE_TIME) } else { (HOLDER_ASKED, HOLDER_PROBE_TIMEOUT) };
         entry.probe_due_ms.compare_exchange(due, millis(now + pause), Relaxed, Relaxed).ok()?;
-        entry.awaits_answer.store(!is_unanswered, Relaxed);
-        let is_holder_gone = is_unanswered || !self.may_have(ip, &entry.by);
-        Some(if is_holder_gone { HolderProbe::AllCandidates } else { HolderProbe::Holder(entry.by) })
+        entry.state.store(state, Relaxed);
+
+        let mut places = self.places(ip);
+        places.retain(|place| asks_all || [entry.by.target, entry.announcer.target].contains(place));
+        Some(places)
     }
 
-    /// Puts off the next probe, because the holder has just said that it has the address.
-    pub(super) fn confirm_holder(&self, ip: IpAddr, now: Now) {
+    /// Learns from ARP or ND that a container has an address. The answer to a probe takes the address only from a
+    /// holder that is silent, or back to the container that has announced it last.
+    pub(super) fn confirm_holder(&self, ip: IpAddr, by: Neighbor, is_answer_to_probe: bool, now: Now) {
+        let mut announcer = by;
+        if is_answer_to_probe && let Some(known) = self.holders.by_address.load().get(&ip) {
+            let is_held = known.state.load(Relaxed) != HOLDER_SILENT && self.may_have(ip, &known.by);
+            if is_held && by != known.by && by != known.announcer {
+                return;
+            }
+            announcer = known.announcer;
+        }
+        self.store_holder(ip, by, announcer);
+
         if let Some(entry) = self.holders.by_address.load().get(&ip) {
             entry.probe_due_ms.store(millis(now + HOLDER_REACHABLE_TIME), Relaxed);
-            entry.awaits_answer.store(false, Relaxed);
+            entry.state.store(HOLDER_CONFIRMED, Relaxed);
         }
     }
 
     /// Learns that a container holds an address.
     pub(super) fn record_holder(&self, ip: IpAddr, by: Neighbor) {
-        if self.holders.by_address.load().get(&ip).is_some_and(|entry| entry.by == by) {
+        self.store_holder(ip, by, by);
+    }
+
+    fn store_holder(&self, ip: IpAddr, by: Neighbor, announcer: Neighbor) {
+        if self.holders.by_address.load().get(&ip).is_some_and(|known| (known.by, known.announcer) == (by, announcer)) {
             return;
         }
+        let entry = HolderEntry::new(by, announcer);
         self.holders.by_address.rcu(|known| {
             let mut holders = BTreeMap::clone(known);
-            holders.insert(ip, HolderEntry::new(by));
+            holders.insert(ip, entry.clone());
             if holders.len() > MAX_SHARED_ADDRESSES {
                 holders.retain(|ip, entry| self.may_have(*ip, &entry.by));
             }
@@ -183,7 +195,7 @@ impl AllowedAddressTable {
                 holders.remove(&ip);
                 let (lost, holder) = make_room(&mut holders, by.target).unwrap_or((ip, by));
                 if lost != ip {
-                    holders.insert(ip, HolderEntry::new(by));
+                    holders.insert(ip, entry.clone());
                 }
                 // The only candidate for an address needs no entry.
                 if self.candidates(lost).next() != Some(&[holder]) {
@@ -217,17 +229,24 @@ fn millis(time: Now) -> u64 {
 
 type HolderEntries = BTreeMap<IpAddr, Arc<HolderEntry>>;
 
-/// Its timer changes in place, so that a probe or an answer does not copy the table.
+/// The values of [`HolderEntry::state`].
+const HOLDER_CONFIRMED: u8 = 0;
+const HOLDER_ASKED: u8 = 1;
+const HOLDER_SILENT: u8 = 2;
+
+/// Its timer and its state change in place, so that a probe or an answer does not copy the table.
 #[derive(Debug)]
 struct HolderEntry {
     by: Neighbor,
+    /// Who has announced the address last. It differs from `by` if it was silent, and another candidate has answered.
+    announcer: Neighbor,
     probe_due_ms: AtomicU64,
-    awaits_answer: AtomicBool,
+    state: AtomicU8,
 }
 
 impl HolderEntry {
-    fn new(by: Neighbor) -> Arc<HolderEntry> {
-        Arc::new(HolderEntry { by, probe_due_ms: AtomicU64::new(0), awaits_answer: AtomicBool::new(false) })
+    fn new(by: Neighbor, announcer: Neighbor) -> Arc<HolderEntry> {
+        Arc::new(HolderEntry { by, announcer, probe_due_ms: AtomicU64::new(0), state: AtomicU8::new(HOLDER_CONFIRMED) })
     }
 }
 
@@ -257,7 +276,7 @@ mod tests {
     /// The first container has all addresses that fit.
     fn full(candidates: &[Neighbor]) -> AllowedAddressTable {
         let known: BTreeMap<_, _> =
-            (0..MAX_SHARED_ADDRESSES).map(|n| (ip(n), HolderEntry::new(candidates[0]))).collect();
+            (0..MAX_SHARED_ADDRESSES).map(|n| (ip(n), HolderEntry::new(candidates[0], candidates[0]))).collect();
         let holders = AddressHolders { by_address: ArcSwap::from_pointee(known), ..AddressHolders::default() };
         let prefix = "172.16.0.0/16".parse().unwrap();
         AllowedAddressTable::new(1, candidates.iter().map(|by| (prefix, *by)).collect(), Arc::new(holders))

@@ -46,7 +46,6 @@ use super::stats::traffic::TrafficMeter;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
-pub(crate) use self::allowed::HolderProbe;
 pub use self::allowed::{AddressHolders, AllowedAddressTable};
 pub use self::backend::{BackendHealth, HostOutage, Scheduler, VipBackend};
 pub use self::deny_list::EgressDenyList;
@@ -631,13 +630,12 @@ impl NetworkPlan {
     }
 
     /// As [`NetworkPlan::note_holder`], if the endpoint has said so by ARP or ND.
-    pub(crate) fn confirm_holder(&self, ip: IpAddr, by: Neighbor, now: Now) {
-        self.allowed.record_holder(ip, by);
-        self.allowed.confirm_holder(ip, now);
+    pub(crate) fn confirm_holder(&self, ip: IpAddr, by: Neighbor, is_answer_to_probe: bool, now: Now) {
+        self.allowed.confirm_holder(ip, by, is_answer_to_probe, now);
     }
 
-    /// Whom to ask now whether a shared address has moved.
-    pub(crate) fn take_holder_probe(&self, ip: IpAddr, now: Now) -> Option<HolderProbe> {
+    /// Where to ask now whether a shared address has moved.
+    pub(crate) fn take_holder_probe(&self, ip: IpAddr, now: Now) -> Option<Vec<ForwardTarget>> {
         if self.is_shared(ip) { self.allowed.take_due_probe(ip, now) } else { None }
     }
 

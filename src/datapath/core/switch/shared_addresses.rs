@@ -11,7 +11,7 @@ use super::neighbor::{self, NeighborMessage, NeighborMessageKind};
 use super::overlay::OverlayState;
 use crate::core::Now;
 use crate::core::balance::GeneratedFrame;
-use crate::core::plan::{ForwardTarget, HolderProbe, LocalPort, Neighbor, NetworkPlan};
+use crate::core::plan::{ForwardTarget, LocalPort, Neighbor, NetworkPlan};
 use crate::wire::frame::View;
 
 impl OverlayState {
@@ -31,13 +31,13 @@ impl OverlayState {
 
         // A container that may have the address, and names it as the sender's, counts as its holder.
         let has_it = network.may_have(message.sender, &port.neighbor());
+        let to_router = is_reply_to_router(arrival, message);
         if has_it {
-            network.confirm_holder(message.sender, port.neighbor(), arrival.now);
+            network.confirm_holder(message.sender, port.neighbor(), to_router, arrival.now);
         }
 
         // Each host learns the holder by snooping, so all must see its announcement, and also its reply to this host's
         // router. `within_rate` floods the frame unless the container is over its rate limit.
-        let to_router = message.kind == NeighborMessageKind::Reply && view.dst == network.router_mac;
         if has_it && (is_announcement(view, message) || to_router) {
             self.flood.choose_everybody(arrival);
             return Some(self.flood.within_rate(arrival));
@@ -65,7 +65,7 @@ impl OverlayState {
         let view = arrival.view;
         let sender = Neighbor { mac: view.src, target: arrival.from };
         if network.may_have(message.sender, &sender) {
-            network.confirm_holder(message.sender, sender, arrival.now);
+            network.confirm_holder(message.sender, sender, is_reply_to_router(arrival, message), arrival.now);
             if is_announcement(view, message) {
                 return Some(self.flood.here(arrival));
             }
@@ -89,7 +89,7 @@ impl OverlayState {
         let ip = arrival.view.destination;
         let is_shared = network.is_shared(ip);
         if is_shared && self.replies.allow(arrival) {
-            self.send_holder_probe(network, ip, HolderProbe::AllCandidates);
+            self.send_holder_probe(network, ip, network.places_of(ip));
         }
         is_shared
     }
@@ -100,24 +100,24 @@ impl OverlayState {
     #[inline]
     pub(super) fn recheck_holder(&mut self, network: &NetworkPlan, ip: IpAddr, now: Now) {
         if network.shares_addresses()
-            && let Some(probe) = network.take_holder_probe(ip, now)
+            && let Some(places) = network.take_holder_probe(ip, now)
         {
-            self.send_holder_probe(network, ip, probe);
+            self.send_holder_probe(network, ip, places);
         }
     }
 
+    /// The frame is a multicast even for a single place: other hosts drop a router's unicast request as spoofed.
     #[cold]
-    fn send_holder_probe(&mut self, network: &NetworkPlan, ip: IpAddr, probe: HolderProbe) {
+    fn send_holder_probe(&mut self, network: &NetworkPlan, ip: IpAddr, places: Vec<ForwardTarget>) {
         let Some(frame) = neighbor::router_request(network, ip) else { return };
-        let places = match probe {
-            // The frame stays a multicast: other hosts drop a router's unicast request as spoofed.
-            HolderProbe::Holder(holder) => vec![holder.target],
-            HolderProbe::AllCandidates => network.places_of(ip),
-        };
         for target in places {
             self.notices.push(GeneratedFrame { vni: network.vni, target, frame: frame.clone() });
         }
     }
+}
+
+fn is_reply_to_router(arrival: FrameContext, message: &NeighborMessage) -> bool {
+    message.kind == NeighborMessageKind::Reply && arrival.view.dst == arrival.network.router_mac
 }
 
 /// Whether a message is a gratuitous ARP or an unsolicited neighbor advertisement.

@@ -40,6 +40,14 @@ fn announcements(mac: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
     }
 }
 
+fn answer_to_router(lab: &SwitchLab, mac: Mac, ip: IpAddr) -> Vec<u8> {
+    let router = lab.router_mac();
+    match ip {
+        IpAddr::V4(_) => arp(ANSWER, (mac, ip), router, self::ip("10.0.1.1")),
+        IpAddr::V6(_) => advertise((mac, ip), (router, router.link_local().into())),
+    }
+}
+
 /// Sends from another subnet to an address, through the gateway. Returns the receiver.
 fn routed(lab: &mut SwitchLab, from: (PortId, Host), to: IpAddr) -> FrameVerdict {
     let source = if to.is_ipv4() { from.1.v4 } else { from.1.v6 };
@@ -127,11 +135,7 @@ fn the_router_asks_who_has_an_address() {
         let question = &mut asked[0].frame;
         assert_eq!(lab.vtep(member2(), question), FrameVerdict::Flood, "{ip}");
         assert_eq!(lab.targets(), [A, C].map(ForwardTarget::Port));
-        let router = lab.router_mac();
-        let mut answer = match ip {
-            IpAddr::V4(_) => arp(ANSWER, (c().mac, ip), router, self::ip("10.0.1.1")),
-            IpAddr::V6(_) => advertise((c().mac, ip), (router, router.link_local().into())),
-        };
+        let mut answer = answer_to_router(&lab, c().mac, ip);
         assert_eq!(lab.port(C, &mut answer.clone()), FrameVerdict::Flood);
         assert!(lab.targets().contains(&vtep(member())));
         assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(ForwardTarget::Port(C)));
@@ -162,7 +166,7 @@ fn the_router_asks_the_holder_again_after_30_seconds_and_then_all_candidates() {
 }
 
 #[test]
-fn no_other_candidate_is_asked_while_the_holder_answers() {
+fn no_other_place_is_asked_while_the_holder_answers() {
     for ip in floating() {
         let mut lab = lab();
         for _ in 0..2 {
@@ -174,6 +178,35 @@ fn no_other_candidate_is_asked_while_the_holder_answers() {
             // Another host would accept this frame.
             assert_eq!(lab.vtep(member2(), &mut probes[0].frame), FrameVerdict::Flood, "{ip}");
         }
+    }
+}
+
+#[test]
+fn a_former_holder_gets_the_traffic_only_while_the_last_announcer_is_silent() {
+    let [at_a, at_c] = [A, C].map(ForwardTarget::Port);
+    for ip in floating() {
+        let mut lab = lab();
+        let [from_a, from_c, from_remote] = [a(), c(), remote()].map(|host| answer_to_router(&lab, host.mac, ip));
+        lab.port(A, &mut announcements(a().mac, ip)[0]);
+
+        probes_after(&mut lab, 30, ip);
+        lab.port(C, &mut from_c.clone());
+        lab.port(A, &mut from_a.clone());
+        lab.vtep(member(), &mut from_remote.clone());
+
+        // A misses a probe.
+        probes_after(&mut lab, 30, ip);
+        probes_after(&mut lab, 1, ip);
+        lab.port(C, &mut from_c.clone());
+        lab.vtep(member(), &mut from_remote.clone());
+        lab.now += Duration::from_secs(30);
+        assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(at_c), "{ip}");
+
+        let asked: Vec<_> = lab.switch.notices(&lab.plan).iter().map(|probe| probe.target).collect();
+        assert_eq!(asked, [at_a, at_c], "{ip}");
+        lab.port(A, &mut from_a.clone());
+        lab.port(C, &mut from_c.clone());
+        assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(at_a), "{ip}");
     }
 }
 
