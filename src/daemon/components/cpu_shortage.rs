@@ -24,13 +24,33 @@ pub(in crate::daemon) struct CpuShortage {
 #[derive(Debug)]
 struct CpuSample {
     at: Instant,
-    wait_by_worker: Vec<Duration>,
+    wait_by_worker: Vec<WorkerWait>,
     throttled_periods: u64,
 }
 
-/// For how long each worker has waited for a core since its start.
-pub(in crate::daemon) fn wait_by_worker(dataplane: &Dataplane) -> Vec<Duration> {
-    dataplane.threads_in_proc().iter().filter_map(|thread| cpu_wait::run_delay(thread)).collect()
+#[derive(Clone, Copy, Debug)]
+pub(in crate::daemon) struct WorkerWait {
+    pub(in crate::daemon) for_core: Duration,
+    /// While a worker batches, it waits for a core on purpose.
+    batching: Duration,
+}
+
+/// For how long each worker has waited since its start.
+pub(in crate::daemon) fn wait_by_worker(dataplane: &Dataplane) -> Vec<WorkerWait> {
+    let threads = dataplane.threads();
+    let waits = threads.iter().filter_map(|thread| {
+        let for_core = cpu_wait::run_delay(&thread.directory_in_proc)?;
+        Some(WorkerWait { for_core, batching: thread.batching_time.get() })
+    });
+    waits.collect()
+}
+
+impl WorkerWait {
+    /// The least time since `earlier` for which the worker has waited against its will.
+    fn unwanted_since(&self, earlier: &WorkerWait) -> Duration {
+        let batching = self.batching.saturating_sub(earlier.batching);
+        self.for_core.saturating_sub(earlier.for_core + batching)
+    }
 }
 
 impl CpuShortage {
@@ -69,7 +89,7 @@ impl CpuSample {
         }
 
         let workers = self.wait_by_worker.iter().zip(&earlier.wait_by_worker);
-        let longest_wait = workers.map(|(now, before)| now.saturating_sub(*before)).max()?;
+        let longest_wait = workers.map(|(now, before)| now.unwanted_since(before)).max()?;
         let percent = (100 * longest_wait.as_millis() / (self.at - earlier.at).as_millis()).min(100);
         if percent <= MAX_CPU_WAIT_PERCENT {
             return None;
@@ -90,7 +110,9 @@ mod tests {
         let start = Instant::now();
         let sample = |at, wait_ms: [u64; 2], throttled_periods| CpuSample {
             at,
-            wait_by_worker: wait_ms.map(Duration::from_millis).to_vec(),
+            wait_by_worker: wait_ms
+                .map(|ms| WorkerWait { for_core: Duration::from_millis(ms), batching: Duration::ZERO })
+                .to_vec(),
             throttled_periods,
         };
         let earlier = sample(start, [9000, 0], 100);
@@ -99,5 +121,9 @@ mod tests {
         assert_eq!(note([9900, 900], 103), None);
         assert!(note([9000, 3000], 100).unwrap().contains("is waiting for a CPU 60 %"));
         assert!(note([9000, 3000], 140).unwrap().contains("CPUQuota"));
+
+        let mut batched = sample(start + CPU_SAMPLE_INTERVAL, [9000, 1500], 100);
+        batched.wait_by_worker[1].batching = Duration::from_secs(4);
+        assert_eq!(batched.note_since(&earlier), None);
     }
 }

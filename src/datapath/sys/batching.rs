@@ -1,12 +1,28 @@
 //! Measures a thread's load, and gives the thread the policy SCHED_BATCH while [`BatchRule`] expects a gain from it.
 
 use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
 use super::batch_rule::{BATCH_REVIEW_INTERVAL, BatchRule, WorkPeriod};
 use super::priority::{self, ForwardingPolicy};
+
+/// For how long a thread has had the policy SCHED_BATCH. Other threads read it.
+#[derive(Clone, Debug, Default)]
+pub struct BatchingTime(Arc<AtomicU64>);
+
+impl BatchingTime {
+    pub fn get(&self) -> Duration {
+        Duration::from_micros(self.0.load(Relaxed))
+    }
+
+    fn add(&self, time: Duration) {
+        self.0.fetch_add(time.as_micros() as u64, Relaxed);
+    }
+}
 
 /// It measures and changes the calling thread, so each thread needs its own.
 #[derive(Debug)]
@@ -17,6 +33,7 @@ pub(crate) struct Batching {
     cpu_time_at_start: Duration,
     /// What this thread has set. `None` once the kernel has refused a change.
     policy: Option<ForwardingPolicy>,
+    pub(crate) time: BatchingTime,
 }
 
 impl Batching {
@@ -28,6 +45,7 @@ impl Batching {
             period_start: Instant::now(),
             cpu_time_at_start: thread_cpu_time(),
             policy: Some(ForwardingPolicy::Preempting),
+            time: BatchingTime::default(),
         }
     }
 
@@ -61,6 +79,9 @@ impl Batching {
         period.length = now - mem::replace(&mut self.period_start, now);
         period.cpu_time = cpu_time.saturating_sub(mem::replace(&mut self.cpu_time_at_start, cpu_time));
         self.rule.record_period(&period);
+        if self.policy == Some(ForwardingPolicy::Batching) {
+            self.time.add(period.length);
+        }
 
         let wanted = if self.rule.is_batching() { ForwardingPolicy::Batching } else { ForwardingPolicy::Preempting };
         let Some(current) = self.policy.filter(|current| *current != wanted) else { return };
@@ -107,6 +128,7 @@ mod tests {
                 thread::sleep(timeout);
             }
             assert!(!is_sched_batch());
+            assert!(batching.time.get() > Duration::ZERO);
         });
         thread.join().unwrap();
     }

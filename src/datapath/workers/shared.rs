@@ -23,6 +23,7 @@ use crate::core::limits::relay::RelayBudget;
 use crate::core::plan::{Plan, PortId};
 use crate::core::seal::{SealUsage, SessionKeyring};
 use crate::core::shard::{PerShard, ShardId};
+use crate::sys::batching::BatchingTime;
 
 /// Reports of session usage, from each shard, that may wait for the common shard. A shard makes about ten a second.
 const USAGE_REPORTS_PER_SHARD: usize = 64;
@@ -39,6 +40,13 @@ pub(super) struct LinkGossip {
 /// The resolver's messages to one shard: a container, the name that it has asked for, and the outcome. They do not take
 /// the queue of commands, which a shard cannot read in the middle of a batch.
 pub(super) type ResolverQueue = SegQueue<(PortId, Arc<str>, ResolverOutcome)>;
+
+/// A thread that runs shards.
+#[derive(Clone, Debug)]
+pub struct WorkerThread {
+    pub directory_in_proc: PathBuf,
+    pub batching_time: BatchingTime,
+}
 
 pub(super) struct SharedByShards {
     started: Instant,
@@ -61,8 +69,8 @@ pub(super) struct SharedByShards {
     /// One for each shard.
     pub(super) counters: Vec<Arc<Counters>>,
     pub(super) heartbeats: PerShard<CachePadded<Heartbeat>>,
-    /// The directory in /proc of each thread that runs shards, in the order of their start.
-    pub(super) threads_in_proc: ArcSwap<Vec<PathBuf>>,
+    /// In the order of their start.
+    pub(super) threads: ArcSwap<Vec<WorkerThread>>,
     pub(super) records: RecordCount,
     pub(super) queries: PerShard<ResolverQueue>,
     /// Set by the shards, and cleared by the daemon before it saves.
@@ -87,7 +95,7 @@ impl SharedByShards {
             loads: Default::default(),
             counters: polls.iter().map(|_| Arc::default()).collect(),
             heartbeats: Default::default(),
-            threads_in_proc: ArcSwap::default(),
+            threads: ArcSwap::default(),
             records: RecordCount::default(),
             queries: Default::default(),
             has_unsaved_connections: AtomicBool::new(false),

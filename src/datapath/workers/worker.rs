@@ -13,7 +13,7 @@ use mio::{Events, Poll, Token};
 use super::busy_poll::BusyPoll;
 use super::forwarder::WorkerBuffers;
 use super::shard::Shard;
-use super::shared::SharedByShards;
+use super::shared::{SharedByShards, WorkerThread};
 use super::worker_pool::{STOP_WORKER_TOKEN, WorkerPool};
 use crate::core::Now;
 use crate::core::shard::{PerShard, ShardId};
@@ -30,8 +30,7 @@ pub(super) fn start_common(mut shard: Shard) -> io::Result<JoinHandle<()>> {
     let shared = shard.forwarder.shared.clone();
     let name = if shared.is_sharded() { "vxmesh-common" } else { "vxmesh-worker" };
     Builder::new().name(name.into()).spawn(move || {
-        become_worker(&shared);
-        let mut waiting = EpollWaiter::new(shared);
+        let mut waiting = become_worker(&shared);
         while waiting.give_turn(&mut shard) && waiting.wait(shard.due(), &mut shard.poll) {
             shard.on_events(&waiting.polled);
         }
@@ -85,19 +84,21 @@ fn spawn(
 }
 
 /// Raises the calling thread's priority, and lets the daemon find out how long it still waits for a core.
-fn become_worker(shared: &SharedByShards) {
+fn become_worker(shared: &Arc<SharedByShards>) -> EpollWaiter {
     priority::raise_for_forwarding();
+    let waiter = EpollWaiter::new(shared.clone());
 
     // Not gettid(2): /proc may be that of another PID namespace.
-    if let Ok(directory) = fs::canonicalize("/proc/thread-self") {
-        shared.threads_in_proc.rcu(|others| Vec::from_iter(others.iter().chain([&directory]).cloned()));
+    if let Ok(directory_in_proc) = fs::canonicalize("/proc/thread-self") {
+        let thread = WorkerThread { directory_in_proc, batching_time: waiter.batching.time.clone() };
+        shared.threads.rcu(|others| Vec::from_iter(others.iter().chain([&thread]).cloned()));
     }
+    waiter
 }
 
 /// A worker's main loop: gives a turn to each of its shards that has events or an expired timer.
 fn work(pool: &WorkerPool, number: usize, mut poll: Poll, mut buffers: WorkerBuffers) {
-    become_worker(&pool.shared);
-    let mut waiting = EpollWaiter::new(pool.shared.clone());
+    let mut waiting = become_worker(&pool.shared);
 
     // When each shard needs its next turn. An event makes it due at once.
     let mut due: PerShard<Option<Now>> = Default::default();

@@ -95,7 +95,7 @@ impl Control {
         outside(&mut page, &status);
         traffic(&mut page, &status);
 
-        let waited: Duration = cpu_shortage::wait_by_worker(&self.dataplane).iter().sum();
+        let waited: Duration = cpu_shortage::wait_by_worker(&self.dataplane).iter().map(|wait| wait.for_core).sum();
         let help = "Time that the workers spent waiting for a CPU.";
         page.counter("worker_cpu_wait_seconds", help, [("", waited.as_secs_f64())]);
         page.into_text()

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use crate::core::stats::drops::DropReason;
 use crate::core::stats::traffic::TrafficTotals;
 use crate::workers::command::ShardCommand;
 use crate::workers::counters::{CounterSnapshot, Counters};
+use crate::workers::shared::WorkerThread;
 use crate::workers::worker_pool::WorkerPool;
 use crate::workers::{fallback, udp};
 
@@ -59,9 +59,9 @@ impl Dataplane {
         workers.chain([state(None, &[ShardId::COMMON])]).collect()
     }
 
-    /// The directory in /proc of each thread that carries frames. The order never changes.
-    pub fn threads_in_proc(&self) -> Arc<Vec<PathBuf>> {
-        self.shared.threads_in_proc.load_full()
+    /// The threads that carry frames. The order never changes.
+    pub fn threads(&self) -> Arc<Vec<WorkerThread>> {
+        self.shared.threads.load_full()
     }
 
     /// Checks that each shard has had a turn since the last call, and wakes it. Call this once a second.
