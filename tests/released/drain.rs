@@ -3,6 +3,9 @@
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
+use vxmesh::api::Service;
+
 use crate::{for_releases, host_of, released};
 use support::cluster::{container, wait_backends};
 use support::fabric::Fabric;
@@ -38,4 +41,18 @@ fn direct_clients_on_an_older_host_are_drained(version: &str) {
 
     let output = new.try_line(&format!("node drain {}", old.ns.name()));
     assert!(output.ok() && output.err.is_empty(), "{output:?}");
+
+    // A busy machine may make one detach slow, but a wait for the TTL would make all of them so.
+    new.ok("network create blue");
+    new.ok("service create blog --network blue --drain 600");
+    let client = container(&new, "blue", "");
+    let blog: Service = serde_json::from_value(new.api("GET", "/v1/services/blog", &Value::Null).body).unwrap();
+    let vip = blog.networks[0].vips[0];
+    wait_until("a host without containers on the network delays no detach", || {
+        let page = Page::start(&new, "blue", "blog");
+        wait_until("the service answers", || Call::new(&client.ns, vip).is_ok());
+        let began = Instant::now();
+        new.ok(&format!("detach {}", page.name()));
+        began.elapsed() < Duration::from_secs(5)
+    });
 }

@@ -15,9 +15,11 @@ use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::DNS_TTL;
 use vxmesh_controlplane::tables::{EndpointRecord, Id, Mode, Protocol, Tables, check_list_lengths};
+use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::plan::Plan;
 use vxmesh_datapath::core::release::Release;
 
+use super::health::set_backend_health;
 use crate::api::DirectConnections;
 use crate::daemon::shared::peer_query::PeerQuery;
 use crate::daemon::shared::state::DaemonShared;
@@ -128,10 +130,7 @@ impl<'a> DirectDrain<'a> {
             return cached;
         }
 
-        let hosts: BTreeSet<NodeId> = {
-            let machine = &self.shared.lock().node.machine;
-            machine.up().into_iter().chain([machine.me()]).into_set()
-        };
+        let hosts = self.hosts_of_possible_clients(&undecided);
         let queries = hosts.into_iter().map(|host| self.ask_for_direct_use(host, undecided.clone())).collect();
         for answer in self.shared.query_cluster(queries).await {
             match answer {
@@ -141,6 +140,19 @@ impl<'a> DirectDrain<'a> {
             }
         }
         cached
+    }
+
+    /// The live hosts, without the older ones that have no container on a network of the `backends`. Those cannot tell
+    /// of their clients, and would make each drain wait for the TTL.
+    fn hosts_of_possible_clients(&self, backends: &[Id]) -> BTreeSet<NodeId> {
+        let node = &self.shared.lock().node;
+        let networks = backends.iter().filter_map(|id| Some(node.tables.get_endpoint(id)?.network)).into_set();
+        let neighbors = networks.iter().flat_map(|network| node.tables.endpoints_of(network));
+        let with_neighbors = neighbors.filter_map(|endpoint| node.other_node_of(endpoint)).into_set();
+
+        let can_tell = |host: &NodeId| node.machine.release_of(host) >= Release::WITH_DIRECT_CLIENTS;
+        let others = node.machine.up().into_iter().filter(|host| can_tell(host) || with_neighbors.contains(host));
+        others.chain([node.machine.me()]).into_set()
     }
 
     async fn ask_for_direct_use(&self, host: NodeId, backends: Vec<Id>) -> Result<Vec<Id>, Error> {
@@ -231,6 +243,8 @@ pub(in crate::daemon) fn reset_clients(shared: &DaemonShared, id: &Id) {
         if port.is_none_or(|port| shared.dataplane.reset_accepted_connections(port)) {
             return;
         }
+        // Without a drain, the service still sends it new clients, who would all be reset too.
+        set_backend_health(shared, id, BackendHealth::Draining);
         std::thread::sleep(CLIENT_RESET_POLL_INTERVAL);
     }
 }

@@ -73,6 +73,38 @@ fn a_detach_does_not_wait_for_health_checks_other_backends_or_clients_that_are_g
 }
 
 #[test]
+fn a_detach_does_not_wait_for_a_vanished_client_whose_address_has_a_new_owner() {
+    need!(root());
+    let shop = Shop::new("--drain 600");
+    let [here, there] = &shop.hosts;
+    let page = Page::start(there, "red", "shop");
+    wait_backends(&shop.hosts, "shop", 1);
+    let gone = container(here, "red", "--ip 10.1.0.50");
+    wait_until("the client is known", || there.knows(&gone.endpoint));
+    let _pooled = Call::new(&gone.ns, shop.vip).unwrap();
+
+    here.ok(&format!("detach {}", gone.name()));
+    let heir = container(here, "red", "--ip 10.1.0.50");
+    wait_until("the new owner is known", || there.knows(&heir.endpoint));
+
+    there.ok(&format!("detach {}", page.name()));
+}
+
+#[test]
+fn a_backend_gets_no_new_clients_while_a_detach_resets_the_old_ones() {
+    need!(root());
+    let shop = Shop::new("--drain 0");
+    let [here, _] = &shop.hosts;
+    let page = Page::start(here, "red", "shop");
+    wait_backends(&shop.hosts, "shop", 1);
+    let _held = Call::new(&shop.client.ns, shop.vip).unwrap();
+
+    here.ok(&format!("detach {}", page.name()));
+
+    wait_until("it was taken out first", || here.log().contains("the backend is now draining"));
+}
+
+#[test]
 fn a_detach_resets_the_direct_connections_that_outlast_its_timeout() {
     need!(root());
     let shop = Shop::on("--subnet 10.1.0.0/24 --ipv6", "--drain 600");

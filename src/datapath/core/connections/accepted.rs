@@ -4,16 +4,21 @@
 //! `reject_packets` describes.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::ConnectionTable;
 use super::account::ContainerAccount;
 use super::key::{ConnectionKey, TapDirection};
+use super::record::ConnectionRecord;
 use super::reject_packets::TapEnds;
 use super::rule_lookup::ContainerRules;
 use crate::core::Now;
 use crate::core::balance::RECENT_CLIENT_AGE;
 use crate::core::plan::{Plan, PortId};
 use crate::wire::frame::tcp;
+
+/// A drain probes a connection that has been silent for so long.
+const DRAIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A container's TCP clients, whichever address they have connected to.
 #[derive(Debug, Default)]
@@ -26,9 +31,20 @@ pub struct AcceptedConnections {
 
 impl ConnectionTable {
     /// The accepted connections in one table of the container at the TAP `port`.
-    pub(crate) fn accepted(&self, now: Now, port: PortId, table: usize) -> AcceptedConnections {
+    ///
+    /// A client may have vanished without a FIN. So the container gets a probe for each silent connection, and answers
+    /// it with an ACK that has the right numbers. A new owner of the client's address resets that.
+    pub(crate) fn accepted(&mut self, plan: &Plan, now: Now, port: PortId, table: usize) -> AcceptedConnections {
         let Some(Some(account)) = self.accounts.get(port.0 as usize) else { return AcceptedConnections::default() };
-        let ends = open_keys(account, table).into_iter().map(|key| key.ends());
+
+        if let Some(rules) = ContainerRules::at(plan, port) {
+            for record in open_records(account, table).filter(|it| now >= it.last_packet() + DRAIN_PROBE_INTERVAL) {
+                let ends = TapEnds::new(rules, &record.key, rules.network.router_mac);
+                self.policy.output.notices.push(ends.segment(TapDirection::Received, (0, 0, tcp::ACK)));
+            }
+        }
+
+        let ends = open_records(account, table).map(|record| record.key.ends());
         AcceptedConnections {
             open: ends.map(|(own, peer)| (peer.ip(), own.port())).collect(),
             has_recent: account.last_accepted.is_some_and(|last| now < last + RECENT_CLIENT_AGE),
@@ -40,7 +56,8 @@ impl ConnectionTable {
         let Some(Some(account)) = self.accounts.get_mut(port.0 as usize) else { return false };
         let Some(rules) = ContainerRules::at(plan, port) else { return false };
 
-        for key in open_keys(account, table) {
+        let keys: Vec<ConnectionKey> = open_records(account, table).map(|record| record.key).collect();
+        for key in keys {
             // Without a record, the connection's segments leave the fast path.
             account.evict(&self.hasher, key, now);
             self.of_host.remove(1);
@@ -54,7 +71,7 @@ impl ConnectionTable {
     }
 }
 
-fn open_keys(account: &ContainerAccount, table: usize) -> Vec<ConnectionKey> {
+fn open_records(account: &ContainerAccount, table: usize) -> impl Iterator<Item = &ConnectionRecord> {
     let accepted = account.records_in(table).filter(|record| record.is_incoming_tcp() && record.state.is_answered());
-    accepted.filter(|record| !record.is_closed()).map(|record| record.key).collect()
+    accepted.filter(|record| !record.is_closed())
 }

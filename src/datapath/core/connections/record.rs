@@ -186,6 +186,10 @@ impl ConnectionRecord {
         self.is_tcp() && !self.has(MARK_OUTGOING)
     }
 
+    pub(super) fn last_packet(&self) -> Now {
+        self.last.time()
+    }
+
     /// Whether both sides have sent FIN, or one side RST.
     pub(super) fn is_closed(&self) -> bool {
         self.state.is_closed()
