@@ -136,12 +136,16 @@ impl IpamView {
     }
 
     /// This node's lowest free number of `part`, outside its short ranges. A node keeps a static address as such a
-    /// range, and after `docker compose down`, its container will ask for it again. A short range at the start of
-    /// `part` is not one of these: it is what is left below another node's static address.
+    /// range, and after `docker compose down`, its container will ask for it again.
+    ///
+    /// `None` for the node that has the start of `part`. Its short ranges are the gaps between other nodes' static
+    /// addresses, and it begins with the first addresses, as Docker's bridge does.
     fn lowest_free_of_long_ranges(&self, part: NumberRange) -> Option<u128> {
         let owned = self.owned_ranges.get(&self.me)?.ranges.intersect(&part.into());
-        let long: RangeSet =
-            owned.iter().filter(|range| range.count() > MAX_STATIC_RANGE || range.first == part.first).collect();
+        if owned.iter().next()?.first == part.first {
+            return None;
+        }
+        let long: RangeSet = owned.iter().filter(|range| range.count() > MAX_STATIC_RANGE).collect();
         long.subtract(&self.used).iter().next().map(|range| range.first)
     }
 

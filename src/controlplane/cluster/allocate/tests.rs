@@ -77,6 +77,7 @@ fn a_former_static_address_is_given_out_last() {
         (&[statics], "10.0.0.10"),
         // As on Docker's bridge, the host that has the first addresses begins with them.
         (&[nets("10.0.0.0/30"), upper_half], "10.0.0.2"),
+        (&[nets("10.0.0.0/31"), nets("10.0.0.4/30"), upper_half], "10.0.0.4"),
     ] {
         let view = IpamView { used: used_of_pool(&pool, []), ..cluster(own, &[], &[]) };
         assert_eq!(view.address(&pool), Ok(expected.parse().unwrap()));
