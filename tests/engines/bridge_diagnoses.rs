@@ -46,6 +46,10 @@ fn diagnoses_on_any_host_say_that_dockers_bridge_bypasses_vxmesh() {
         }
     }
 
+    // Docker's port does not hide that the user may have meant another.
+    host.run("vxmesh service create api --network blue --publish 9090:8080");
+    expect(&host, "explain --from-outside :8080", 0, "published (left-hand) port of *:9090");
+
     // Until a restart, later rules apply only to IPv6 egress and within the network.
     host.run("vxmesh policy deny both any; vxmesh policy deny --ingress both any");
     expect(&other, "policy check --ingress both 192.0.2.250:53/udp", 0, "restart the container");

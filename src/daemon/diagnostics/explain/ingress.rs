@@ -93,8 +93,12 @@ impl Control {
         let mut table_steps = StepLog::new(&self.options.name);
         let Ok(backends) = publishers::find(self, &mut table_steps, port, protocol) else {
             if table_steps.has_failures()
-                && let Some(steps) = trace.find_ports_of_docker(hosts, named_address).await
+                && let Some(mut steps) = trace.find_ports_of_docker(hosts, named_address).await
             {
+                // Docker's port may be an unrelated one, and the user may have meant a port of vxmesh.
+                if let Some(hint) = publishers::hint_at_similar_ports(&self.lock().node.tables, port) {
+                    steps.untried(StepKind::Route, format!("for vxmesh, {hint}"));
+                }
                 return Ok(steps.into_explanation_of_hosts());
             }
             return Ok(table_steps.into_explanation_of_hosts());
@@ -228,7 +232,7 @@ impl IngressTrace<'_> {
     async fn docker_finding(self, PortReport { host, state }: &PortReport, wanted: Option<IpAddr>) -> Option<String> {
         let state = state.as_ref().ok()?;
         if state.open_in_docker.is_some() {
-            return is_open_in_docker(state, wanted).then(|| self.docker_bypass("publishes"));
+            return is_open_in_docker(state, wanted).then(|| self.docker_bypass());
         }
 
         // An older host does not tell. If it has containers on the bridge, see whether the port is open.
@@ -243,14 +247,13 @@ impl IngressTrace<'_> {
         let via_proxy = false;
         let probe = Probe::open(SocketAddr::new(ip, self.port), self.protocol).ok()?;
         let (outcome, _) = probe.run(PROBE_TIMEOUT, via_proxy).await;
-        let may_be_open =
-            matches!((outcome, self.protocol), (ProbeOutcome::Answered(_), _) | (ProbeOutcome::Silent, Protocol::Udp));
-        may_be_open.then(|| self.docker_bypass("seems to publish"))
+        let found = || format!("a program of the host answers, or {}", self.docker_bypass());
+        matches!(outcome, ProbeOutcome::Answered(_)).then(found)
     }
 
-    fn docker_bypass(self, publishes: &str) -> String {
+    fn docker_bypass(self) -> String {
         let IngressTrace { port, protocol, .. } = self;
-        format!("Docker {publishes} {port}/{protocol} on its bridge, which bypasses vxmesh: {LEAVE_BRIDGE_BY_LABEL}")
+        format!("Docker publishes {port}/{protocol} on its bridge, which bypasses vxmesh: {LEAVE_BRIDGE_BY_LABEL}")
     }
 
     async fn ask_about_port(self, hosts: Vec<EntryHost>) -> Vec<PortReport> {
@@ -297,7 +300,7 @@ impl IngressTrace<'_> {
 
         // vxmesh has the port only on other hosts, and leaves it to Docker on this one.
         if state.is_elsewhere && is_open_in_docker(&state, wanted) {
-            steps.add(StepKind::Port, name, StepResult::Untried, self.docker_bypass("publishes"), None);
+            steps.add(StepKind::Port, name, StepResult::Untried, self.docker_bypass(), None);
             return None;
         }
 

@@ -92,17 +92,8 @@ fn report_unpublished(steps: &mut StepLog, tables: &Tables, port: u16, protocol:
         }
     }
 
-    // People give the container's port, or forget /udp.
-    let of_services = tables.services().flat_map(|service| &service.published);
-    let of_endpoints = tables.endpoints().flat_map(|endpoint| &endpoint.published);
-    let alike = of_services.chain(of_endpoints).filter(|other| other.published == Some(port) || other.target == port);
-    let alike = PortRange::join(alike.cloned());
-
-    let remedy = if !alike.is_empty() {
-        format!(
-            "clients must connect to the published (left-hand) port of {}",
-            listed(alike.iter().map(ToString::to_string))
-        )
+    let remedy = if let Some(hint) = hint_at_similar_ports(tables, port) {
+        hint
     } else if tables.services().any(ServiceRecord::is_of_swarm) {
         "publish it with `docker service update --publish-add` in the vxmesh Docker context".to_owned()
     } else {
@@ -113,6 +104,17 @@ fn report_unpublished(steps: &mut StepLog, tables: &Tables, port: u16, protocol:
         format!("no service or container publishes port {port}/{protocol}"),
         &remedy,
     )
+}
+
+/// People give the container's port, or forget /udp.
+pub(super) fn hint_at_similar_ports(tables: &Tables, port: u16) -> Option<String> {
+    let of_services = tables.services().flat_map(|service| &service.published);
+    let of_endpoints = tables.endpoints().flat_map(|endpoint| &endpoint.published);
+    let alike = of_services.chain(of_endpoints).filter(|other| other.published == Some(port) || other.target == port);
+    let alike = PortRange::join(alike.cloned());
+
+    let ports = listed(alike.iter().map(ToString::to_string));
+    (!alike.is_empty()).then(|| format!("clients must connect to the published (left-hand) port of {ports}"))
 }
 
 /// Ends the explanation: the clients take Docker's `ingress`, where vxmesh sees nothing.
