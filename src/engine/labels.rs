@@ -3,14 +3,19 @@
 use std::collections::BTreeMap;
 
 use vxmesh_controlplane::compact::OrderBy;
-use vxmesh_controlplane::tables::SERVICE_LABEL;
+use vxmesh_controlplane::tables::{BACKEND_OF_LABEL, SERVICE_LABEL};
 use vxmesh_datapath::core::policy::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, Peer, parse_targets};
 
 use super::settings::SettingSource;
 
 /// The labels that say what a container belongs to.
-const WORKLOAD_LABELS: [&str; 4] =
-    ["com.docker.compose.project", "com.docker.compose.service", "com.docker.stack.namespace", SERVICE_LABEL];
+const WORKLOAD_LABELS: [&str; 5] = [
+    "com.docker.compose.project",
+    "com.docker.compose.service",
+    "com.docker.stack.namespace",
+    SERVICE_LABEL,
+    BACKEND_OF_LABEL,
+];
 /// Prefixes of engines' bookkeeping, of images' descriptions, and of Traefik's routes, which can have passwords.
 const SKIPPED_LABELS: [&str; 10] = [
     "com.docker.",

@@ -107,6 +107,18 @@ fn only_a_containers_own_label_joins_and_status_explains_the_rest() {
     host.run("docker run --rm --network shop busybox sh -c '! ip link show eth1'");
     host.run("docker run --rm --network other busybox ip link show eth1");
 
+    // A namesake that will not join keeps its name.
+    host.run("docker run --detach --name web --network shop labelled");
+    host.wait_problem("label_of_image", &["container web"]);
+    host.run(&format!("{CREATE_SERVICE} 2>&1 | grep 'web is already the name of endpoint web'"));
+
+    // It also keeps its traffic when its image is gone.
+    host.run("docker stop -t 0 web heir; docker rmi --force labelled; docker start web");
+    host.wait_problem("label_image_removed", &["container web"]);
+    eventually(host, "docker exec web ping -c 1 -w 1 shell");
+    host.run("docker rm --force web heir; docker commit one labelled");
+    host.run("docker run --detach --name heir --network shop labelled");
+
     let create = advised_command(host, "label_service_missing", "vxmesh service create");
     host.run(&format!("{create} --publish 8080:80"));
     assert_eq!(backends(host), "one 1 ready");

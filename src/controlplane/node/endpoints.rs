@@ -7,10 +7,11 @@ use std::time::SystemTime;
 
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::policy::Subject;
+use vxmesh_datapath::core::policy::check_labels;
 
 use super::{Attachment, EndpointPolicy, IpamResult, LabelledBackend, NodeState};
 use crate::tables::{
-    DEFAULT_BACKEND_WEIGHT, EndpointRecord, Id, NetworkRecord, NewEndpoint, Published, Refusal, SERVICE_LABEL,
+    BACKEND_OF_LABEL, DEFAULT_BACKEND_WEIGHT, EndpointRecord, Id, NetworkRecord, NewEndpoint, Published, Refusal,
     ServiceMembership, check_list_lengths,
 };
 
@@ -85,11 +86,13 @@ impl NodeState {
             self.change_attachment(&endpoint.id, |attachment| attachment.backend = Some(Box::new(told.clone())));
         }
 
-        // The other labels follow later. This one must come with the names, which block the service's creation without
-        // it.
+        // This label must come with the names, which block the service's creation without it. The others follow later,
+        // or are there since 0.7.
+        let mut labels = self.tables.labels_of(&endpoint.id).cloned().unwrap_or_default();
+        let is_new = labels.insert(BACKEND_OF_LABEL.to_owned(), told.service.clone()).is_none();
         let mut given = EndpointPolicy::default();
-        if self.tables.labels_of(&endpoint.id).is_none() {
-            given.labels.insert(SERVICE_LABEL.to_owned(), told.service.clone());
+        if is_new && check_labels(&labels).is_ok() {
+            given.labels = labels;
         }
         self.derive_endpoint(now, &derived, given)
     }

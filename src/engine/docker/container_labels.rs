@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::{Id, SERVICE_LABEL};
+use vxmesh_controlplane::tables::{BACKEND_OF_LABEL, Id, SERVICE_LABEL};
 use vxmesh_datapath::core::limits::abridge::abridge;
 
 use super::api::DockerApiError;
@@ -20,6 +20,17 @@ use crate::host::error::blocking;
 #[serde(rename_all = "PascalCase")]
 struct ImageInspect {
     config: Option<ContainerConfig>,
+}
+
+/// What the label `vxmesh.service` does to a container.
+pub(super) enum ServiceLabel {
+    /// The container has none, or is of a kind that never joins.
+    Unused,
+    Joins(String),
+    /// An image must not take a service's clients.
+    OfImage,
+    /// The label may be the image's.
+    ImageRemoved(String),
 }
 
 impl DockerDriver {
@@ -62,11 +73,19 @@ impl DockerDriver {
             accepted.remove(&key);
             problem = Some(codes::label_of_image(name, abridge(&key)));
         }
-        if service_of_label(&accepted).is_some() && self.service_to_join(container).await?.is_none() {
-            problem = Some(codes::label_of_image(name, SERVICE_LABEL));
-        }
 
         let EngineSettings { rules, rate } = EngineSettings::read(SettingSource::Label, pairs(&accepted))?;
+        accepted.remove(BACKEND_OF_LABEL);
+        match self.service_label(container).await? {
+            ServiceLabel::Unused => {}
+            ServiceLabel::Joins(service) => drop(accepted.insert(BACKEND_OF_LABEL.to_owned(), service)),
+            ServiceLabel::OfImage => problem = Some(codes::label_of_image(name, SERVICE_LABEL)),
+            ServiceLabel::ImageRemoved(service) if self.control.service_has_rules(&service) => {
+                return Err(format!("its image was removed, so it cannot get the rules of service {service}"));
+            }
+            ServiceLabel::ImageRemoved(_) => problem = Some(codes::label_image_removed(name)),
+        }
+
         // An endpoint has limited room for labels. Those left out matter only if some rule selects by label.
         let (labels, left_out) = labels::of_endpoint(&accepted);
         if let Some(key) = left_out.first()
@@ -80,21 +99,22 @@ impl DockerDriver {
         Ok(problem)
     }
 
-    /// The service that a container's own label names. An image must not take a service's clients.
-    pub(super) async fn service_to_join(&self, container: &ContainerInspect) -> Result<Option<String>, String> {
-        let Some(service) = service_of_label(&container.config.labels) else { return Ok(None) };
+    pub(super) async fn service_label(&self, container: &ContainerInspect) -> Result<ServiceLabel, String> {
+        let Some(service) = service_of_label(&container.config.labels) else { return Ok(ServiceLabel::Unused) };
         // Ask for the image only once: a later build or pull may remove it, and the container can still be restarted.
         if self.known().own_service_labels.contains(&container.id) {
-            return Ok(Some(service.clone()));
+            return Ok(ServiceLabel::Joins(service.clone()));
         }
 
-        let image = self.image_labels(&container.image).await.map_err(|e| e.to_string())?;
-        if image.get(SERVICE_LABEL) == Some(service) {
-            return Ok(None);
+        match self.image_labels(&container.image).await {
+            Ok(image) if image.get(SERVICE_LABEL) == Some(service) => return Ok(ServiceLabel::OfImage),
+            Ok(_) => {}
+            Err(DockerApiError::Refused(404, _)) => return Ok(ServiceLabel::ImageRemoved(service.clone())),
+            Err(e) => return Err(e.to_string()),
         }
         self.known().own_service_labels.insert(container.id.clone());
         self.store_labelled().await;
-        Ok(Some(service.clone()))
+        Ok(ServiceLabel::Joins(service.clone()))
     }
 
     /// The keys of the `allow` labels that a container has from its image, and that would open the host or what the

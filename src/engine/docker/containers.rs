@@ -13,6 +13,7 @@ use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::balance::BackendHealth;
 
 use super::api::DockerApiError;
+use super::container_labels::ServiceLabel;
 use super::events::{DockerEvent, DockerEventActor, DockerEvents};
 use super::inspect::{ContainerInspect, ContainerListItem, DockerEndpointSettings};
 use super::state::DockerDriver;
@@ -161,7 +162,7 @@ impl DockerDriver {
         container: &ContainerInspect,
         joined: &DockerEndpointSettings,
     ) -> Result<(), Error> {
-        let labelled_service = self.service_to_join(container).await.map_err(Error::Failed)?;
+        let service_label = self.service_label(container).await.map_err(Error::Failed)?;
         // dockerd reports a container that is shutting down like any other.
         let is_stopping = self.known().stopping.contains(&endpoint);
         let health = if is_stopping { BackendHealth::Draining } else { container.standing() };
@@ -179,7 +180,7 @@ impl DockerDriver {
         blocking(move || {
             // Grant that access first: once a container is described, its packets to the host are rejected without it.
             control.open_host_to(&endpoint, has_host_gateway, &resolvers)?;
-            let Some(service) = labelled_service else { return control.describe(&endpoint, &description) };
+            let ServiceLabel::Joins(service) = service_label else { return control.describe(&endpoint, &description) };
             let ContainerDescription { name, aliases, container, .. } = description;
             control.describe_labelled(&endpoint, &container, &LabelledBackend { service, name, aliases, health })
         })

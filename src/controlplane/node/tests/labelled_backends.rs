@@ -5,7 +5,7 @@ use vxmesh_datapath::core::balance::BackendHealth::{self, Draining, Ready, Start
 
 use super::updates::{shop, sync};
 use super::*;
-use crate::tables::{Health, Mode, Probe, SWARM_SERVICE_ID_SUFFIX, ServiceCreate, ServiceRecord};
+use crate::tables::{Health, Mode, Probe, SERVICE_LABEL, SWARM_SERVICE_ID_SUFFIX, ServiceCreate, ServiceRecord};
 
 const API: Id = Id([6; 32]);
 
@@ -58,6 +58,22 @@ fn a_namesake_with_another_label_still_blocks_the_service() {
 
     let why = host.tables.check_service(&api(network)).unwrap_err().to_string();
     assert!(why.starts_with("api is already the alias of endpoint one"), "{why}");
+}
+
+#[test]
+fn a_namesake_with_the_label_blocks_the_service_until_its_host_will_let_it_join() {
+    let ([mut host, _], network) = shop();
+    attach(&mut host, &network, 1);
+    let of_0_7 = EndpointRecord { container: Some("c1".repeat(32)), aliases: vec!["api".into()], ..endpoint(&host, 1) };
+    let labels = [(SERVICE_LABEL.to_owned(), "api".to_owned())].into();
+    host.derive_endpoint(NOW, &of_0_7, EndpointPolicy { labels, rules: Vec::new() }).unwrap();
+    host.update_tables(NOW);
+    assert!(host.tables.check_service(&api(network)).is_err());
+
+    describe(&mut host, 1, "one", "api", Ready);
+
+    host.tables.check_service(&api(network)).unwrap();
+    assert!(host.tables.labels_of(&of_0_7.id).unwrap().contains_key(SERVICE_LABEL));
 }
 
 #[test]

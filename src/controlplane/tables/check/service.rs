@@ -2,7 +2,7 @@
 
 use crate::tables::name::check_not_localhost;
 use crate::tables::service::check::strip_tasks;
-use crate::tables::{EndpointRecord, Id, Refusal, SERVICE_LABEL, ServiceRecord, Tables};
+use crate::tables::{BACKEND_OF_LABEL, EndpointRecord, Id, Refusal, ServiceRecord, Tables};
 
 impl Tables {
     /// Checks a new or changed service, and its names against all others. [`Tables::assign_ports`]
@@ -62,9 +62,9 @@ impl Tables {
         )))
     }
 
-    /// Whether an engine's container has the service's label. Its host then gives up the names that the service needs.
+    /// Whether a label will make a container a backend. Its host then gives up the names that the service needs.
     fn is_labelled_for(&self, endpoint: &EndpointRecord, service: &ServiceRecord) -> bool {
-        let label = self.labels_of(&endpoint.id).and_then(|labels| labels.get(SERVICE_LABEL));
+        let label = self.labels_of(&endpoint.id).and_then(|labels| labels.get(BACKEND_OF_LABEL));
         endpoint.container.is_some() && label.is_some_and(|name| name.eq_ignore_ascii_case(&service.name))
     }
 }

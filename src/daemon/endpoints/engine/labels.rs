@@ -154,6 +154,12 @@ impl Control {
         self.lock().node.tables.rule_set(&Subject::Network(*id)).is_some()
     }
 
+    /// Whether a service of this name has rules, also if they have not arrived yet.
+    pub(crate) fn service_has_rules(&self, name: &str) -> bool {
+        let tables = &self.lock().node.tables;
+        tables.services_named(name).any(|service| tables.rule_set(&Subject::Service(service.id)).is_some())
+    }
+
     /// Whether a label can give a container rules.
     pub(crate) fn has_label_rules(&self) -> bool {
         self.lock().node.tables.has_label_rules()

@@ -95,6 +95,9 @@ problems! {
             Do "run `docker compose down` on all hosts, then `vxmesh network rm {id}`, and start the containers again"
             When "to keep the cluster's network"
             Do "remove this host's containers and run `docker network rm {docker_id}`";
+        Host network_still_refused[network]() => "Docker network {network} on this host is left from a refused command"
+            So "it holds its subnet, but is unknown to other hosts"
+            Do "run `docker compose up` again, or `docker compose down`";
         Host network_named_as_swarms[network]() => "Docker network {network} on this host is unknown to other hosts"
             Because "a Swarm network has the same name"
             When "if that swarm no longer exists"
@@ -148,13 +151,17 @@ problems! {
         Host label_of_image[container](key) => "container {container} inherits the label {key} from its image"
             And "image labels cannot loosen the network's rules, allow access to the host, or join a service"
             Do "remove the label from the image, and set it on the container";
+        Host label_image_removed[container]() => "container {container} cannot join the service in its label"
+            Why "its image was removed, so the label may be the image's"
+            Do "recreate the container";
         Host label_without_network[container](key) unless container_unplugged | endpoint_orphaned =>
             "container {container} is not on a vxmesh network"
             So "its label {key} has no effect"
             Do "run the container with --network";
         /// Not reported for labels overridden by `policy rm`, or under Podman by `service rm`.
         Host label_not_in_force[container](key, why) unless container_undescribed | labels_refused | labels_unread
-            | label_of_image => "container {container} has the label {key}, which is not in effect"
+            | label_of_image | label_image_removed =>
+            "container {container} has the label {key}, which is not in effect"
             Why "{why}";
         Host annotation_ignored[container](key) => "container {container} has the annotation {key}"
             And "Podman does not pass annotations to network drivers"
