@@ -16,6 +16,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::{Attachment, EngineLabels, GivenSettings, LabelledBackend, NamespaceId, Sandbox};
 use vxmesh_controlplane::tables::{
@@ -36,7 +38,7 @@ use crate::host::error::Error;
 use crate::host::net::netlink::{InterfaceSetup, KernelRoute, Netlink};
 use crate::host::sandbox::interface::{OpenedTap, one_per_family, open_tap, own_link};
 use crate::host::sandbox::netns::{self, Namespace};
-use crate::host::storage::store::ENGINE_NETWORKS;
+use crate::host::storage::store::{ENGINE_NETWORK_SETTINGS, ENGINE_NETWORKS};
 
 released_names!(daemon_engine);
 
@@ -126,6 +128,24 @@ impl Control {
         self.store.commit(|changes| match id {
             Some(id) => changes.put(ENGINE_NETWORKS, name, id),
             None => changes.delete(ENGINE_NETWORKS, name),
+        })
+    }
+
+    /// What [`Control::keep_engine_network_settings`] has stored.
+    pub(crate) fn engine_network_settings<T: DeserializeOwned>(&self) -> Result<BTreeMap<Id, T>, Error> {
+        Ok(self.store.all::<(Id, T)>(ENGINE_NETWORK_SETTINGS)?.into_iter().map(|(_, record)| record).into_map())
+    }
+
+    /// Stores how the engine's user has described a network, and deletes the records of the `removed` networks.
+    pub(crate) fn keep_engine_network_settings(
+        &self,
+        id: &Id,
+        settings: &impl Serialize,
+        removed: &[Id],
+    ) -> Result<(), Error> {
+        self.store.commit(|changes| {
+            removed.iter().try_for_each(|id| changes.delete(ENGINE_NETWORK_SETTINGS, &id.to_string()))?;
+            changes.put(ENGINE_NETWORK_SETTINGS, &id.to_string(), &(id, settings))
         })
     }
 

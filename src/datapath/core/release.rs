@@ -62,6 +62,8 @@ impl Release {
     pub const WITH_LOSS_REPORTS: Release = Release(0, 7);
     /// The first release whose nodes report the direct clients of backends.
     pub const WITH_DIRECT_CLIENTS: Release = Release(0, 8);
+    /// Uses the cluster's network when Compose creates it again.
+    pub const WITH_ADOPTED_NETWORKS: Release = Release(0, 8);
 
     /// Parses a version such as `0.2.0`. Anything unparsable counts as the first release.
     pub fn of(program: &str) -> Release {

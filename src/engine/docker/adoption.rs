@@ -23,12 +23,13 @@ use tokio::runtime::Handle;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{AddressAllocator, COMPOSE_PROJECT_LABEL, Id, NetworkRecord, PLACEHOLDER_LABEL};
 use vxmesh_datapath::core::ipam::overlap;
+use vxmesh_datapath::core::release::Release;
 
 use super::ids;
 use super::network_list::{
     COMPOSE_HASH_LABEL, MUST_MATCH_LABEL, NetworkListItem, is_provisional, list_networks, named_subnets,
 };
-use super::network_settings::{already_exists, escapes_rules, has_subnet};
+use super::network_settings::{NetworkSettings, already_exists, escapes_rules, has_subnet};
 use super::state::DockerDriver;
 use crate::host::Error;
 
@@ -93,14 +94,17 @@ impl DockerDriver {
             return Ok(());
         }
 
+        self.remember_settings(older.id, new.settings(own.as_ref()))?;
         if let Some(own) = own {
             self.control.revise_network(&own.id, |record| {
                 record.labels.insert(PLACEHOLDER_LABEL.to_owned(), older.name.clone());
             })?;
         }
-        // With the old hash, Compose would recreate the network after each `down`.
+        // With the old hash, Compose recreates the network after each `down`. With the new one, it does so on the hosts
+        // that have the old file, which must therefore be able to adopt.
         if let Some(hash) = new.labels.get(COMPOSE_HASH_LABEL)
             && older.labels.get(COMPOSE_PROJECT_LABEL) == project
+            && self.control.read_node(|node, _| node.machine.level()) >= Release::WITH_ADOPTED_NETWORKS
         {
             self.control.revise_network(&older.id, |record| {
                 record.labels.insert(COMPOSE_HASH_LABEL.to_owned(), hash.clone());
@@ -117,10 +121,17 @@ impl DockerDriver {
         let mut subnets = settings.subnets.clone();
         subnets.extend(own.iter().flat_map(|own| &own.pools).map(|pool| pool.net));
 
-        self.control
-            .read_node(|node, _| settings.difference(node, older))
+        self.settings_difference(&settings, older)
             .or_else(|| new.pool_difference(older))
             .or_else(|| (!has_families_of(older, &subnets)).then(|| "has other address families".to_owned()))
+    }
+
+    /// The part of [`DockerDriver::difference`] that the settings alone show.
+    pub(super) fn settings_difference(&self, settings: &NetworkSettings, older: &NetworkRecord) -> Option<String> {
+        let previous = self.known().network_settings.get(&older.id).cloned();
+        self.control.read_node(|node, _| {
+            settings.difference(node, older).or_else(|| settings.deleted_rule(node, older, previous.as_ref()?))
+        })
     }
 
     /// The cluster's network with the name of `new`, and the difference between the two, if there is one.
@@ -140,7 +151,11 @@ impl DockerDriver {
         let network = match self.binding(docker_id) {
             NetworkBinding::Named(record) => Some(record),
             NetworkBinding::Removed => None,
-            NetworkBinding::Unnamed(_) | NetworkBinding::Borrowing(_) => self.identify_network(docker_id)?,
+            NetworkBinding::Unnamed(own) => match self.name_while_dockerd_starts(&own.id) {
+                Some(name) => Some(NetworkRecord { name, ..own }),
+                None => self.identify_network(docker_id)?,
+            },
+            NetworkBinding::Borrowing(_) => self.identify_network(docker_id)?,
         };
 
         if let Some(newer) = &network
@@ -155,6 +170,12 @@ impl DockerDriver {
             )));
         }
         Ok(network)
+    }
+
+    /// A dockerd that is starting tries its containers before it lists its networks.
+    fn name_while_dockerd_starts(&self, id: &Id) -> Option<String> {
+        let known = self.known();
+        known.network_settings.get(id).filter(|_| known.containers.is_none()).map(|settings| settings.name.clone())
     }
 
     /// Asks dockerd for a network's name, and adopts the cluster's network of that name if it can.
@@ -192,20 +213,15 @@ impl DockerDriver {
     /// The subnet that has the addresses for dockerd's `pool`, which belongs to `owner`. The two differ for a
     /// placeholder. Blocks.
     pub(super) fn subnet_for_container(&self, pool: IpNet, owner: Option<&NetworkRecord>) -> Result<IpNet, Error> {
-        let Some(owner) = owner else {
-            // The request fails anyway. If an edit has added the subnet, the error should say so.
-            if let Some(new) = self.list_networks_now()?.iter().find(|network| network.subnets().contains(&pool)) {
-                self.network_for_container(&new.id)?;
-            }
-            return Ok(pool);
+        let docker_id = match owner {
+            Some(owner) if !is_provisional(&owner.name) => None,
+            Some(owner) => self.known().networks.keys().find(|id| ids::networks(id).contains(&owner.id)).cloned(),
+            // An edit has added the subnet, and the error should say so. Or a host with 0.7 has pruned the placeholder.
+            None => self.list_networks_now()?.into_iter().find(|it| it.subnets().contains(&pool)).map(|it| it.id),
         };
-        if !is_provisional(&owner.name) {
-            return Ok(pool);
-        }
-        let docker_id = self.known().networks.keys().find(|id| ids::networks(id).contains(&owner.id)).cloned();
         let Some(docker_id) = docker_id else { return Ok(pool) };
 
-        let adopted = self.network_for_container(&docker_id)?.filter(|network| network.id != owner.id);
+        let adopted = self.network_for_container(&docker_id)?.filter(|network| !has_subnet(network, pool));
         let mut subnets = adopted.iter().flat_map(|network| &network.pools).map(|pool| pool.net);
         Ok(subnets.find(|net| net.addr().is_ipv4() == pool.addr().is_ipv4()).unwrap_or(pool))
     }

@@ -13,8 +13,8 @@ use vxmesh_datapath::core::policy::{Rule, Subject};
 use super::options;
 use crate::engine::settings::{EngineSettings, SettingSource, bare_target, pairs};
 
-/// A network without Swarm, as its user has described it.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+/// A network without Swarm, as its user has described it. It is stored, so a new field needs a default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NetworkSettings {
     pub(super) name: String,
     pub(super) internal: bool,
@@ -87,6 +87,23 @@ impl NetworkSettings {
         }
         let removed = declared.difference(&wanted).find(|rule| in_force.contains(*rule))?;
         Some(format!("has the rule \"{removed}\""))
+    }
+
+    /// As [`NetworkSettings::difference`], for a rule of `older` that the user has deleted since the `previous`
+    /// description. If the rule came from `vxmesh policy` and was then copied into the file, only that tells.
+    pub(super) fn deleted_rule(
+        &self,
+        node: &NodeState,
+        older: &NetworkRecord,
+        previous: &NetworkSettings,
+    ) -> Option<String> {
+        let [wanted, previous] = [self, previous].map(|settings| {
+            let (_, rules) = options::translate(&mut settings.options.clone()).ok()?;
+            Some(rule_texts(&node.resolve_rules(&rules).ok()?))
+        });
+        let in_force = rule_texts(node.tables.rules_of(&Subject::Network(older.id)));
+        let deleted = previous?.difference(&wanted?).find(|rule| in_force.contains(*rule)).cloned()?;
+        Some(format!("has the rule \"{deleted}\", which `vxmesh policy rm` can remove"))
     }
 }
 

@@ -15,7 +15,9 @@ use super::adoption::NetworkBinding;
 use super::api::DockerApiError;
 use super::inspect::{COMPOSE_ONE_OFF_LABEL, is_one_off};
 use super::ipam::IPAM_ADDRESS_SPACE;
-use super::network_list::{NAMED_SUBNETS_LABEL, NetworkListItem, is_provisional, list_networks, provisional};
+use super::network_list::{
+    MUST_MATCH_LABEL, NAMED_SUBNETS_LABEL, NetworkListItem, is_provisional, list_networks, provisional,
+};
 use super::network_settings::has_subnet;
 use super::state::{DockerDriver, provide_network};
 use super::{ids, messages, options};
@@ -171,7 +173,7 @@ impl DockerDriver {
     /// creates what Docker lacks.
     ///
     /// `declined` has the networks that dockerd has refused to create, with the time of the next attempt.
-    async fn reconcile_networks(
+    pub(super) async fn reconcile_networks(
         self: &Arc<DockerDriver>,
         declined: &mut BTreeMap<Id, (NetworkRecord, Instant)>,
     ) -> Result<(), DockerApiError> {
@@ -179,7 +181,8 @@ impl DockerDriver {
         let listed = list_networks(&self.api).await?;
         self.adopt_new_networks(&listed).await;
 
-        let in_docker = self.review_docker_networks(listed).await;
+        let in_docker = self.review_docker_networks(listed.clone()).await;
+        self.remember_unnamed_networks(listed).await;
         self.create_missing_networks(&in_docker, listed_at, declined).await
     }
 
@@ -191,6 +194,17 @@ impl DockerDriver {
             let (docker, all) = (self.clone(), listed.to_vec());
             if let Err(e) = blocking(move || docker.adopt(&all[index], &all)).await {
                 tracing::warn!("cannot use the cluster's network {} for the new Docker network: {e}", network.name);
+            }
+        }
+    }
+
+    /// Stores Docker's names of the networks whose records cannot have them.
+    async fn remember_unnamed_networks(self: &Arc<DockerDriver>, listed: Vec<NetworkListItem>) {
+        for network in listed.into_iter().filter(|network| !network.labels.contains_key(MUST_MATCH_LABEL)) {
+            let NetworkBinding::Unnamed(own) = self.binding(&network.id) else { continue };
+            let (docker, settings) = (self.clone(), network.settings(Some(&own)));
+            if let Err(e) = blocking(move || docker.remember_settings(own.id, settings)).await {
+                tracing::warn!("cannot save the name of Docker network {}: {e}", network.name);
             }
         }
     }
@@ -224,6 +238,8 @@ impl DockerDriver {
             // Another network of the cluster may have had the name first. Its allocator of addresses tells whether it
             // is Swarm's (`Engine`) or a standalone one (`Vxmesh`).
             match self.older_namesake(&id, &name) {
+                // The working network may be down for a moment, and must get its name back.
+                None if self.is_still_refused(&of_docker) => conflicts.push(codes::network_still_refused(name)),
                 None => {
                     in_docker.insert(id);
                     // Docker does not tell a driver a new network's name, so the cluster learns it here.
@@ -248,13 +264,20 @@ impl DockerDriver {
         in_docker
     }
 
+    /// Whether the context has refused a network, and no container has started on it since.
+    fn is_still_refused(&self, listed: &NetworkListItem) -> bool {
+        let NetworkBinding::Unnamed(own) = self.binding(&listed.id) else { return false };
+        listed.labels.contains_key(MUST_MATCH_LABEL)
+            && self.control.read_node(|node, _| node.tables.check_unused(&own).is_ok())
+    }
+
     /// Removes Docker's network `newer`, which is `id` in the cluster, so that `older` can take its place. Returns the
     /// problem if it stays.
     async fn make_way(&self, id: &Id, newer: &NetworkListItem, older: &NetworkRecord) -> Option<ActiveProblem> {
         let name = &newer.name;
         let settings = newer.settings(Some(&self.control.known_network(id)?));
         // The older network would silently drop what the user has just added, such as encryption.
-        if let Some(difference) = self.control.read_node(|node, _| settings.difference(node, older)) {
+        if let Some(difference) = self.settings_difference(&settings, older) {
             return Some(network_differs(newer, older, &difference));
         }
 

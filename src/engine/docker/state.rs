@@ -12,6 +12,7 @@ use vxmesh_controlplane::tables::{Id, NetworkRecord, NewNetwork};
 
 use super::api::DockerApi;
 use super::messages::DriverEndpointInterface;
+use super::network_settings::NetworkSettings;
 use super::pending_pools::PendingPools;
 use super::replies::DriverScope;
 use super::{ids, options};
@@ -43,6 +44,8 @@ pub(super) struct DockerDriver {
 pub(super) struct DockerDriverState {
     /// Our ids of networks, by Docker's.
     pub(super) networks: BTreeMap<String, Id>,
+    /// How this host's user has last described the networks whose records do not tell: adopted and unnamed ones.
+    pub(super) network_settings: BTreeMap<Id, NetworkSettings>,
     /// Endpoints between CreateEndpoint and Join.
     pub(super) created: BTreeMap<String, DriverEndpointInterface>,
     /// The addresses of endpoints between Leave and ReleaseAddress.
@@ -127,6 +130,7 @@ impl DockerDriver {
             api: DockerApi::new(socket),
             known: Mutex::new(DockerDriverState {
                 networks,
+                network_settings: control.engine_network_settings()?,
                 labelled,
                 parked_networks,
                 own_service_labels,
@@ -149,6 +153,21 @@ impl DockerDriver {
     pub(super) fn remember_network(&self, name: &str, id: Id) -> Result<(), Error> {
         self.control.keep_engine_network(name, Some(&id))?;
         self.known().networks.insert(name.to_owned(), id);
+        Ok(())
+    }
+
+    /// Stores an entry of [`DockerDriverState::network_settings`], and drops those of removed networks. Blocks.
+    pub(super) fn remember_settings(&self, id: Id, settings: NetworkSettings) -> Result<(), Error> {
+        let known = self.known().network_settings.clone();
+        if known.get(&id) == Some(&settings) {
+            return Ok(());
+        }
+        let removed: Vec<Id> = known.into_keys().filter(|id| self.control.known_network(id).is_none()).collect();
+        self.control.keep_engine_network_settings(&id, &settings, &removed)?;
+
+        let known = &mut self.known().network_settings;
+        known.retain(|id, _| !removed.contains(id));
+        known.insert(id, settings);
         Ok(())
     }
 

@@ -45,6 +45,8 @@ pub const ENDPOINT_OWNERS: StoreTable = TableDefinition::new("endpoint_owners");
 pub const RESOLV_CONFS: StoreTable = TableDefinition::new("resolv_confs");
 /// Networks of this host's container engine: our id by the engine's.
 pub const ENGINE_NETWORKS: StoreTable = TableDefinition::new("engine_networks");
+/// How the user of this host's Docker has last described a network that is adopted or has no name, by our id.
+pub(crate) const ENGINE_NETWORK_SETTINGS: StoreTable = TableDefinition::new("engine_network_settings");
 /// What else the daemon must know of this host's container engine before that answers.
 pub(crate) const ENGINE_STATE: StoreTable = TableDefinition::new("engine_state");
 /// Containers whose endpoints come back after a restart, by the last endpoint's id.
@@ -280,6 +282,7 @@ impl StoreTransaction<'_> {
         for table in [ENDPOINT_OWNERS, FOLLOWED_POLICY, DEPARTED, JOIN_HOSTS, SERVED_SERVICES, PARKED_RULES] {
             self.0.open_table(table).map_err(write_error)?;
         }
+        self.0.open_table(ENGINE_NETWORK_SETTINGS).map_err(write_error)?;
         self.0.open_table(ENTRIES).map_err(write_error)?;
         Ok(())
     }

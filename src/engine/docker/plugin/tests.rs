@@ -75,6 +75,23 @@ impl MockDockerHost {
         Ok(pool)
     }
 
+    /// Removes the network that a test has created.
+    fn delete_network(&self) {
+        self.lists.lock().unwrap().networks.clear();
+        self.call("NetworkDriver.DeleteNetwork", &json!({ "NetworkID": NEW })).unwrap();
+    }
+
+    fn reconcile(&self) {
+        // The mock accepts no new network.
+        let _ = tokio::runtime::Handle::current().block_on(self.docker.reconcile_networks(&mut Default::default()));
+    }
+
+    /// Restarts the daemon's driver, with a dockerd that does not answer.
+    fn restart(&mut self) {
+        let control = self.docker.control.clone();
+        self.docker = Arc::new(DockerDriver::new(control.clone(), &control.data_dir().join("none.sock")).unwrap());
+    }
+
     /// The endpoint that Join would attach.
     fn start_container(&self, pool: &Value) -> Result<EngineEndpoint, String> {
         let interface = self.call("IpamDriver.RequestAddress", &json!({ "PoolID": pool }))?;
@@ -92,8 +109,7 @@ async fn a_recreated_network_is_the_clusters_from_its_first_container_and_after_
             let pool = host.create_network("shop", subnet, &json!({})).unwrap();
             let first = host.start_container(&pool).unwrap();
 
-            let control = host.docker.control.clone();
-            host.docker = Arc::new(DockerDriver::new(control.clone(), &control.data_dir().join("none.sock")).unwrap());
+            host.restart();
             let second = host.start_container(&pool).unwrap();
 
             for endpoint in [first, second] {
@@ -119,6 +135,64 @@ async fn a_placeholder_lasts_as_long_as_dockers_network() {
 
         host.call("NetworkDriver.DeleteNetwork", &json!({ "NetworkID": NEW })).unwrap();
         assert_eq!(control.all_networks(), []);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn containers_start_after_an_older_host_has_pruned_the_placeholder() {
+    with_host(|host| {
+        let pool = host.create_network("shop", AUTOMATIC, &json!({})).unwrap();
+        host.start_container(&pool).unwrap();
+
+        host.docker.control.drop_network(&host.docker.own_record(NEW).unwrap().id).unwrap();
+
+        assert_eq!(host.start_container(&pool).unwrap().network, host.shop);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn deleting_a_rule_that_was_copied_into_the_file_is_a_difference() {
+    with_host(|host| {
+        let pool = host.create_network("shop", SHOP_SUBNET, &json!({ "deny": "private" })).unwrap();
+        host.start_container(&pool).unwrap();
+        host.delete_network();
+
+        let pool = host.create_network("shop", SHOP_SUBNET, &json!({})).unwrap();
+
+        assert!(host.start_container(&pool).unwrap_err().contains("has the rule \"deny private\""));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn containers_on_a_network_without_a_name_in_the_cluster_start_with_dockerd() {
+    for (name, options) in [("x".repeat(64), json!({})), ("shop".into(), json!({ "deny": "private,a.org" }))] {
+        with_host(move |mut host| {
+            let pool = host.create_network(&name, AUTOMATIC, &options).unwrap();
+            host.reconcile();
+
+            host.restart();
+
+            assert_ne!(host.start_container(&pool).unwrap().network, host.shop);
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_refused_network_does_not_take_the_name_that_becomes_free() {
+    with_host(|host| {
+        let pool = host.create_network("shop", AUTOMATIC, &json!({ "encrypted": "true" })).unwrap();
+        host.lists.lock().unwrap().networks[0]["Labels"]["vxmesh.must-match"] = "true".into();
+
+        host.docker.control.drop_network(&host.shop).unwrap();
+        host.reconcile();
+
+        assert_ne!(host.docker.own_record(NEW).unwrap().name, "shop");
+        assert_eq!(host.docker.known().name_conflicts.len(), 1);
+        host.start_container(&pool).expect("its own user may try again");
     })
     .await;
 }
