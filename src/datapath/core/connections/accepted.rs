@@ -19,6 +19,8 @@ use crate::wire::frame::tcp;
 
 /// A drain probes a connection that has been silent for so long.
 const DRAIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// In one table at a time. The answers must fit into the TAP's queue, beside the replies to live clients.
+const MAX_DRAIN_PROBES: usize = 64;
 
 /// A container's TCP clients, whichever address they have connected to.
 #[derive(Debug, Default)]
@@ -38,7 +40,8 @@ impl ConnectionTable {
         let Some(Some(account)) = self.accounts.get(port.0 as usize) else { return AcceptedConnections::default() };
 
         if let Some(rules) = ContainerRules::at(plan, port) {
-            for record in open_records(account, table).filter(|it| now >= it.last_packet() + DRAIN_PROBE_INTERVAL) {
+            let silent = open_records(account, table).filter(|it| now >= it.last_packet() + DRAIN_PROBE_INTERVAL);
+            for record in silent.take(MAX_DRAIN_PROBES) {
                 let ends = TapEnds::new(rules, &record.key, rules.network.router_mac);
                 self.policy.output.notices.push(ends.segment(TapDirection::Received, (0, 0, tcp::ACK)));
             }
