@@ -91,6 +91,13 @@ fn a_backend_has_its_services_rules_from_its_first_packet_and_after_each_restart
     host.start_docker();
     wait_published(&underlay, host);
     assert_eq!(host.run("docker logs one"), "closed\nclosed\nclosed");
+
+    // One that has never run must not start without the rules.
+    host.run("docker export $(docker create busybox) | docker import - doomed");
+    host.run(&format!("{} --name two doomed sh -c '{probe}'", RUN.replace("run --detach", "create")));
+    host.run("docker rmi --force doomed; docker start two");
+    host.wait_problem("labels_refused", &["two", "its image was removed"]);
+    eventually(host, "docker logs two | grep closed");
 }
 
 #[test]

@@ -80,7 +80,9 @@ impl DockerDriver {
             ServiceLabel::Unused => {}
             ServiceLabel::Joins(service) => drop(accepted.insert(BACKEND_OF_LABEL.to_owned(), service)),
             ServiceLabel::OfImage => problem = Some(codes::label_of_image(name, SERVICE_LABEL)),
-            ServiceLabel::ImageRemoved(service) if self.control.service_has_rules(&service) => {
+            ServiceLabel::ImageRemoved(service)
+                if self.control.would_get_service_rules(&endpoint, &network, &service) =>
+            {
                 return Err(format!("its image was removed, so it cannot get the rules of service {service}"));
             }
             ServiceLabel::ImageRemoved(_) => problem = Some(codes::label_image_removed(name)),

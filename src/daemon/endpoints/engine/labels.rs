@@ -154,10 +154,14 @@ impl Control {
         self.lock().node.tables.rule_set(&Subject::Network(*id)).is_some()
     }
 
-    /// Whether a service of this name has rules, also if they have not arrived yet.
-    pub(crate) fn service_has_rules(&self, name: &str) -> bool {
-        let tables = &self.lock().node.tables;
-        tables.services_named(name).any(|service| tables.rule_set(&Subject::Service(service.id)).is_some())
+    /// Whether a local endpoint that is not open yet would get rules from this service, also if they have not arrived.
+    pub(crate) fn would_get_service_rules(&self, endpoint: &Id, network: &Id, service: &str) -> bool {
+        let node = &self.lock().node;
+        let is_open = node.attachments.get(endpoint).is_none_or(|it| it.labels == EngineLabels::Applied);
+        let services = node.tables.services_named(service).filter(|service| service.is_on(network));
+        let has_rules =
+            |of: Subject| node.tables.awaits_rules(&of) || node.tables.rules_of(&of).iter().any(|rule| !rule.dry_run);
+        !is_open && services.map(|service| Subject::Service(service.id)).any(has_rules)
     }
 
     /// Whether a label can give a container rules.

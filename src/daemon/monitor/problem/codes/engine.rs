@@ -152,6 +152,7 @@ problems! {
             And "image labels cannot loosen the network's rules, allow access to the host, or join a service"
             Do "remove the label from the image, and set it on the container";
         Host label_image_removed[container]() => "container {container} cannot join the service in its label"
+            So "the service's rules do not apply to it"
             Why "its image was removed, so the label may be the image's"
             Do "recreate the container";
         Host label_without_network[container](key) unless container_unplugged | endpoint_orphaned =>
