@@ -103,7 +103,7 @@ impl NetworkSettings {
         });
         let in_force = rule_texts(node.tables.rules_of(&Subject::Network(older.id)));
         let deleted = previous?.difference(&wanted?).find(|rule| in_force.contains(*rule)).cloned()?;
-        Some(format!("has the rule \"{deleted}\", which `vxmesh policy rm` can remove"))
+        Some(format!("has the rule \"{deleted}\", which `vxmesh policy ls` lists and `vxmesh policy rm ID` removes"))
     }
 }
 
