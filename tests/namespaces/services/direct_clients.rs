@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind, Read};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::thread::scope;
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,15 @@ fn time_of(host: &Host, line: &str) -> Duration {
     began.elapsed()
 }
 
+/// As Apache does: the kernel completes a handshake only when the client sends data.
+fn defer_accept(listener: &TcpListener) {
+    let (fd, seconds) = (listener.as_raw_fd(), 600_i32);
+    // SAFETY: the kernel reads the four bytes of `seconds`.
+    let set =
+        unsafe { libc::setsockopt(fd, libc::IPPROTO_TCP, libc::TCP_DEFER_ACCEPT, (&raw const seconds).cast(), 4) };
+    assert_eq!(set, 0);
+}
+
 #[test]
 fn a_detach_waits_for_direct_connections_and_for_cached_answers() {
     need!(root());
@@ -28,24 +38,27 @@ fn a_detach_waits_for_direct_connections_and_for_cached_answers() {
     let [here, there] = &shop.hosts;
     there.ok("service create plain --network red --endpoint-mode dnsrr --drain 600");
     let of_dnsrr = Page::start(there, "red", "plain");
-    let [busy, used, used_by_host] = [(); 3].map(|()| Page::start(there, "red", "shop"));
-    wait_backends(&shop.hosts, "shop", 3);
+    let [busy, deferring, used, used_by_host] = [(); 4].map(|()| Page::start(there, "red", "shop"));
+    wait_backends(&shop.hosts, "shop", 4);
     let mut held = Call::new(&shop.client.ns, busy.ip()).unwrap();
+    let listener = deferring.ns.bind(|| TcpListener::bind((deferring.ip(), 81)));
+    defer_accept(&listener);
+    let unused = shop.client.ns.enter(|| TcpStream::connect((deferring.ip(), 81))).unwrap();
     Call::new(&shop.client.ns, used.ip()).unwrap();
     wait_until("the host connects", || Call::new(&there.ns, used_by_host.ip()).is_ok());
 
     scope(|scope| {
-        let of_busy = scope.spawn(|| here.ok(&format!("detach {}", busy.name())));
+        let first = [&busy, &deferring].map(|page| scope.spawn(move || here.ok(&format!("detach {}", page.name()))));
         wait_backends(&shop.hosts, "shop", 2);
         let idle = [&of_dnsrr, &used, &used_by_host];
         let times = idle.map(|page| scope.spawn(move || time_of(there, &format!("detach {}", page.name()))));
         let times = times.map(|time| time.join().unwrap());
         assert!(times.iter().all(|time| *time >= DNS_TTL), "{times:?}");
 
-        // This drain began first, so only the connection can still hold it.
+        // These drains began first, so only the connections can still hold them.
         held.echo().unwrap();
-        assert!(!of_busy.is_finished());
-        drop(held);
+        assert_eq!(first.map(|drain| drain.is_finished()), [false; 2]);
+        drop((held, unused));
     });
 }
 
