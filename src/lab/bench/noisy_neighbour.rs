@@ -33,7 +33,17 @@ impl NoisyNeighbourMeter {
     }
 
     /// The victim's 99th percentile in milliseconds, with the rest as details.
+    ///
+    /// The attack pauses between samples. Otherwise it would slow the other lanes down, and on a slow CPU build up a
+    /// backlog that stalls the whole kernel for many minutes.
     pub(super) fn sample(&mut self, time: Duration) -> io::Result<BenchSample> {
+        self.attack.iter().for_each(|attack| attack.set_paused(false));
+        let sample = self.measure(time);
+        self.attack.iter().for_each(|attack| attack.set_paused(true));
+        sample
+    }
+
+    fn measure(&mut self, time: Duration) -> io::Result<BenchSample> {
         thread::sleep(time / ATTACK_WARMUP_DIVISOR);
         let before = self.sent()?;
         let start = Instant::now();

@@ -95,4 +95,9 @@ impl RunningAttack {
     pub fn sent(&mut self) -> io::Result<u64> {
         self.0.sent()
     }
+
+    /// Stops or restarts the packets. The receiver keeps its sockets.
+    pub(crate) fn set_paused(&self, paused: bool) {
+        self.0.set_paused(paused);
+    }
 }

@@ -34,6 +34,7 @@ pub(super) struct AttackThreads {
 #[derive(Debug, Default)]
 struct AttackProgress {
     ended: AtomicBool,
+    paused: AtomicBool,
     sent: AtomicU64,
 }
 
@@ -46,13 +47,30 @@ impl AttackThreads {
         Ok(self.shared.sent.load(Ordering::Relaxed))
     }
 
+    /// Stops or restarts the senders. The sockets stay open.
+    pub(super) fn set_paused(&self, paused: bool) {
+        self.shared.paused.store(paused, Ordering::Relaxed);
+        self.wake();
+    }
+
+    fn wake(&self) {
+        for handle in &self.handles {
+            handle.thread().unpark();
+        }
+    }
+
     /// Calls `send` in a loop on a new thread, at up to `rate`.
     pub(super) fn send(&mut self, rate: AttackRate, mut send: impl FnMut() -> io::Result<()> + Send + 'static) {
         let shared = self.shared.clone();
         self.handles.push(thread::spawn(move || {
-            let start = Instant::now();
+            let mut start = Instant::now();
             let mut sent = 0;
             while !shared.ended.load(Ordering::Relaxed) {
+                if shared.paused.load(Ordering::Relaxed) {
+                    thread::park();
+                    (start, sent) = (Instant::now(), 0);
+                    continue;
+                }
                 if let AttackRate::PerSecond(rate) = rate
                     && let due = Duration::from_secs(1) * sent / rate
                     && let Some(wait) = due.checked_sub(start.elapsed())
@@ -109,9 +127,7 @@ impl AttackThreads {
 impl Drop for AttackThreads {
     fn drop(&mut self) {
         self.shared.ended.store(true, Ordering::Relaxed);
-        for handle in &self.handles {
-            handle.thread().unpark();
-        }
+        self.wake();
         for handle in self.handles.drain(..) {
             // `sent` reports errors; after the measurement they change nothing.
             let _ = handle.join();
@@ -124,4 +140,24 @@ impl Drop for AttackThreads {
 fn open_all<S: Send>(path: &Path, count: usize, open: &(impl Fn() -> io::Result<S> + Sync)) -> io::Result<Vec<S>> {
     unshare(CloneFlags::CLONE_FILES)?;
     Namespace::open(path)?.run_io(|| (0..count).map(|_| open()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_paused_sender_sends_nothing_until_it_is_restarted() {
+        let mut threads = AttackThreads::default();
+        let (send, packets) = mpsc::sync_channel(0);
+        threads.send(AttackRate::Unlimited, move || send.send(()).map_err(io::Error::other));
+        packets.recv().unwrap();
+
+        threads.set_paused(true);
+        let late = (0..3).filter(|_| packets.recv_timeout(Duration::from_millis(20)).is_ok()).count();
+        assert!(late <= 1, "only the packet that was under way may come");
+
+        threads.set_paused(false);
+        assert_eq!(packets.iter().take(2).count(), 2);
+    }
 }
