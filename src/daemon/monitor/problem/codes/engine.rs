@@ -95,7 +95,7 @@ problems! {
             Do "run `docker compose down` on all hosts, then `vxmesh network rm {id}`, and start the containers again"
             When "to keep the cluster's network"
             Do "remove this host's containers and run `docker network rm {docker_id}`";
-        Host network_still_refused[network]() => "Docker network {network} on this host is left from a refused command"
+        Host network_still_refused[network]() => "a failed command has left Docker network {network} on this host"
             So "it holds its subnet, but is unknown to other hosts"
             Do "run `docker compose up` again, or `docker compose down`";
         Host network_named_as_swarms[network]() => "Docker network {network} on this host is unknown to other hosts"
