@@ -128,6 +128,11 @@ impl Tables {
         self.rule_set(subject).is_some_and(RuleSet::is_pending)
     }
 
+    /// Whether a subject has a rule that is no dry run. Rules that have not arrived yet count.
+    pub fn has_enforced_rules(&self, subject: &Subject) -> bool {
+        self.awaits_rules(subject) || self.rules_of(subject).iter().any(|rule| !rule.dry_run)
+    }
+
     /// Whether an endpoint obeys any rules: its own, or those of its service, labels or network.
     pub fn has_rules(&self, endpoint: &EndpointRecord) -> bool {
         self.policy.sets_of(endpoint).next().is_some()

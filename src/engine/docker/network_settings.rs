@@ -124,11 +124,9 @@ pub(super) fn has_subnet(network: &NetworkRecord, net: IpNet) -> bool {
 /// arrived yet count.
 pub(super) fn escapes_rules(node: &NodeState, newer: &NetworkRecord, older: &NetworkRecord) -> bool {
     // On `newer`, a labelled container would not join such a service, and so would start without its rules.
-    for service in node.tables.services().filter(|service| service.is_on(&older.id) && !service.is_on(&newer.id)) {
-        let subject = Subject::Service(service.id);
-        if node.tables.awaits_rules(&subject) || node.tables.rules_of(&subject).iter().any(|rule| !rule.dry_run) {
-            return true;
-        }
+    let mut left_behind = node.tables.services().filter(|it| it.is_on(&older.id) && !it.is_on(&newer.id));
+    if left_behind.any(|service| node.tables.has_enforced_rules(&Subject::Service(service.id))) {
+        return true;
     }
 
     let subject = Subject::Network(older.id);

@@ -158,10 +158,8 @@ impl Control {
     pub(crate) fn would_get_service_rules(&self, endpoint: &Id, network: &Id, service: &str) -> bool {
         let node = &self.lock().node;
         let is_open = node.attachments.get(endpoint).is_none_or(|it| it.labels == EngineLabels::Applied);
-        let services = node.tables.services_named(service).filter(|service| service.is_on(network));
-        let has_rules =
-            |of: Subject| node.tables.awaits_rules(&of) || node.tables.rules_of(&of).iter().any(|rule| !rule.dry_run);
-        !is_open && services.map(|service| Subject::Service(service.id)).any(has_rules)
+        let mut services = node.tables.services_named(service).filter(|service| service.is_on(network));
+        !is_open && services.any(|service| node.tables.has_enforced_rules(&Subject::Service(service.id)))
     }
 
     /// Whether a label can give a container rules.
