@@ -153,8 +153,8 @@ impl LoadMeter {
         Ok(used / start.elapsed().as_secs_f64() * 100.0)
     }
 
-    /// Measures a container while another one attacks. The attack goes on from the first
-    /// round to the last, since some take long to prepare.
+    /// Measures a container while another one attacks. The attack's sockets stay open from the first round to the last,
+    /// since they take long to prepare.
     fn latency_under_attack(&mut self, lane: &BenchLane, attack: Option<Attack>) -> io::Result<BenchSample> {
         let neighbours = match &mut self.neighbours {
             Some(neighbours) => neighbours,

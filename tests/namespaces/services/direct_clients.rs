@@ -1,6 +1,6 @@
 //! Drains of backends whose clients connect to their own addresses, as from `tasks.NAME` or `dnsrr`.
 
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::thread::scope;
@@ -22,12 +22,9 @@ fn time_of(host: &Host, line: &str) -> Duration {
     began.elapsed()
 }
 
-/// As Apache does: the kernel completes a handshake only when the client sends data.
-fn defer_accept(listener: &TcpListener) {
-    let (fd, seconds) = (listener.as_raw_fd(), 600_i32);
-    // SAFETY: the kernel reads the four bytes of `seconds`.
-    let set =
-        unsafe { libc::setsockopt(fd, libc::IPPROTO_TCP, libc::TCP_DEFER_ACCEPT, (&raw const seconds).cast(), 4) };
+fn set_tcp_option(socket: &impl AsRawFd, option: libc::c_int, value: libc::c_int) {
+    // SAFETY: the kernel reads the four bytes of `value`.
+    let set = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, option, (&raw const value).cast(), 4) };
     assert_eq!(set, 0);
 }
 
@@ -42,7 +39,8 @@ fn a_detach_waits_for_direct_connections_and_for_cached_answers() {
     wait_backends(&shop.hosts, "shop", 4);
     let mut held = Call::new(&shop.client.ns, busy.ip()).unwrap();
     let listener = deferring.ns.bind(|| TcpListener::bind((deferring.ip(), 81)));
-    defer_accept(&listener);
+    // As Apache does: the kernel completes a handshake only when the client sends data.
+    set_tcp_option(&listener, libc::TCP_DEFER_ACCEPT, 600);
     let unused = shop.client.ns.enter(|| TcpStream::connect((deferring.ip(), 81))).unwrap();
     Call::new(&shop.client.ns, used.ip()).unwrap();
     wait_until("the host connects", || Call::new(&there.ns, used_by_host.ip()).is_ok());
@@ -99,6 +97,27 @@ fn a_detach_does_not_wait_for_a_vanished_client_whose_address_has_a_new_owner() 
     here.ok(&format!("detach {}", gone.name()));
     let heir = container(here, "red", "--ip 10.1.0.50");
     wait_until("the new owner is known", || there.knows(&heir.endpoint));
+
+    there.ok(&format!("detach {}", page.name()));
+}
+
+#[test]
+fn a_detach_does_not_wait_for_a_silent_client_that_the_backend_has_given_up() {
+    need!(root());
+    let shop = Shop::new("--drain 600");
+    let [_, there] = &shop.hosts;
+    let page = Page::start(there, "red", "shop");
+    wait_backends(&shop.hosts, "shop", 1);
+    let listener = page.ns.bind(|| TcpListener::bind((page.ip(), 81)));
+    let mut client = shop.client.ns.enter(|| TcpStream::connect((page.ip(), 81))).unwrap();
+    let (mut served, _) = listener.accept().unwrap();
+    client.write_all(b"?").unwrap();
+    served.read_exact(&mut [0]).unwrap();
+
+    shop.client.ns.ip(&format!("route add blackhole {}", page.ip()));
+    // In this mode, the kernel closes a socket without a FIN or an RST, as after its last retransmission.
+    set_tcp_option(&served, libc::TCP_REPAIR, 1);
+    drop(served);
 
     there.ok(&format!("detach {}", page.name()));
 }

@@ -34,9 +34,8 @@ pub struct AcceptedConnections {
 impl ConnectionTable {
     /// The accepted connections in one table of the container at the TAP `port`.
     ///
-    /// A client may have vanished without a FIN. So the container gets a SYN for each silent connection, and answers it
-    /// with an ACK that has the right numbers (RFC 5961 section 4). A new owner of the client's address resets that.
-    /// An ACK is no safe probe: with `TCP_DEFER_ACCEPT`, the container resets it until the client has sent data.
+    /// A client may have vanished without a FIN. So the container gets a probe for each silent connection, and answers
+    /// it with an ACK that has the right numbers. A new owner of the client's address resets that.
     pub(crate) fn accepted(&mut self, plan: &Plan, now: Now, port: PortId, table: usize) -> AcceptedConnections {
         let Some(Some(account)) = self.accounts.get(port.0 as usize) else { return AcceptedConnections::default() };
 
@@ -44,7 +43,10 @@ impl ConnectionTable {
             let silent = open_records(account, table).filter(|it| now >= it.last_packet() + DRAIN_PROBE_INTERVAL);
             for record in silent.take(MAX_DRAIN_PROBES) {
                 let ends = TapEnds::new(rules, &record.key, rules.network.router_mac);
-                self.policy.output.notices.push(ends.segment(TapDirection::Received, (0, 0, tcp::SYN)));
+                // With `TCP_DEFER_ACCEPT`, the container resets a stray ACK until the client has sent data. A SYN also
+                // draws an ACK (RFC 5961 section 4), but would open a connection if the container has given up.
+                let flags = if record.is_unused() { tcp::SYN } else { tcp::ACK };
+                self.policy.output.notices.push(ends.segment(TapDirection::Received, (0, 0, flags)));
             }
         }
 
