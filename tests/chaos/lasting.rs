@@ -154,7 +154,7 @@ impl LastingConnections {
             match outcome {
                 Ok(()) if demand == ExpectedFate::GoesOn => self.connections.push(connection),
                 Ok(()) => {}
-                Err(error) => failures.push(format!("{connection}: {error}")),
+                Err(error) => failures.push(format!("{connection}: {error}{}", connection.evidence(prober.lab))),
             }
         }
         failures
@@ -247,6 +247,18 @@ impl LastingConnection {
             .entries(&self.way)
             .into_iter()
             .any(|entry| entry != backend_host && (is_interrupted(entry) || is_cut_off_from(entry)))
+    }
+
+    /// The sockets and flows with the client's port. They show where the connection is stuck, and whether another one
+    /// has used that port. A seed does not repeat the ports, so the failure may not come again.
+    fn evidence(&self, lab: &ChaosLab) -> String {
+        let port = self.client.address().port();
+        let mut evidence = String::new();
+        for party in BTreeSet::from_iter((0..HOSTS).map(ChaosParty::Host).chain([self.way.from, self.end.server])) {
+            let sockets = lab.namespace(party).run(&format!("ss -HOtuanoi sport = :{port} or dport = :{port}"));
+            evidence.extend(sockets.lines().map(|socket| format!("\n  {party:?}: {socket}")));
+        }
+        evidence + "\n" + &lab.hosts[0].try_line(&format!("flows --port {port}")).out
     }
 
     async fn meets(&mut self, demand: ExpectedFate, prober: PathProber<'_>) -> Result<(), String> {
