@@ -128,7 +128,7 @@ impl Tables {
         self.rule_set(subject).is_some_and(RuleSet::is_pending)
     }
 
-    /// Whether a subject has a rule that is no dry run. Rules that have not arrived yet count.
+    /// Whether a subject has a rule that is not a dry run. Rules that have not arrived yet count.
     pub fn has_enforced_rules(&self, subject: &Subject) -> bool {
         self.awaits_rules(subject) || self.rules_of(subject).iter().any(|rule| !rule.dry_run)
     }

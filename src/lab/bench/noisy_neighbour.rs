@@ -37,10 +37,16 @@ impl NoisyNeighbourMeter {
     /// The attack pauses between samples. Otherwise it would slow the other lanes down, and on a slow CPU build up a
     /// backlog that stalls the whole kernel for many minutes.
     pub(super) fn sample(&mut self, time: Duration) -> io::Result<BenchSample> {
-        self.attack.iter().for_each(|attack| attack.set_paused(false));
+        self.set_attack_paused(false);
         let sample = self.measure(time);
-        self.attack.iter().for_each(|attack| attack.set_paused(true));
+        self.set_attack_paused(true);
         sample
+    }
+
+    fn set_attack_paused(&self, paused: bool) {
+        if let Some(attack) = &self.attack {
+            attack.set_paused(paused);
+        }
     }
 
     fn measure(&mut self, time: Duration) -> io::Result<BenchSample> {

@@ -68,7 +68,9 @@ impl AttackThreads {
             while !shared.ended.load(Ordering::Relaxed) {
                 if shared.paused.load(Ordering::Relaxed) {
                     thread::park();
-                    (start, sent) = (Instant::now(), 0);
+                    // Otherwise the sender would catch up on the pause in one burst.
+                    start = Instant::now();
+                    sent = 0;
                     continue;
                 }
                 if let AttackRate::PerSecond(rate) = rate

@@ -216,7 +216,7 @@ impl<'a> ContainerRules<'a> {
         self.plan.policy(self.port).is_some_and(|policy| policy.governs(direction))
     }
 
-    /// Whether some rule of the container is no dry run.
+    /// Whether some rule of the container is not a dry run.
     pub(super) fn are_enforced(&self) -> bool {
         let policy = self.plan.policy(self.port);
         policy.is_some_and(|policy| policy.enforces(Direction::Egress) || policy.enforces(Direction::Ingress))

@@ -49,7 +49,7 @@ pub(super) struct RuleKinds {
     /// Whether some port of all servers on the internet is allowed.
     pub(super) allows_internet: WithDryRun<bool>,
     pub(super) denies: bool,
-    /// Whether some rule is no dry run.
+    /// Whether some rule is not a dry run.
     pub(super) is_enforced: bool,
     /// Whether an enforced deny can match an endpoint of the same network.
     pub(super) denies_peers: bool,
@@ -93,7 +93,7 @@ impl RuleKinds {
     }
 }
 
-/// A property of one rule, which counts among the enforced rules only if the rule is no dry run.
+/// A property of one rule, which counts among the enforced rules only if the rule is not a dry run.
 fn flag_of(rule: &Rule, holds: bool) -> WithDryRun<bool> {
     WithDryRun { enforced: holds && !rule.dry_run, all: holds }
 }
