@@ -21,6 +21,8 @@ use crate::status::excuses;
 
 /// Without another backend, a UDP flow to a host that counts as down is kept for 30 s after the last answer.
 const MAX_UDP_SILENCE: Duration = Duration::from_secs(15);
+/// A TCP connection through a virtual IP or a published port ends once its backend's host has been away for this long.
+const MAX_TCP_SILENCE: Duration = Duration::from_secs(5 * 60);
 /// With another backend, a UDP flow must outlast an outage of this length.
 const LONGEST_STALL: Duration = Duration::from_secs(6);
 
@@ -141,8 +143,7 @@ impl LastingConnections {
 
     /// Speaks on all connections that no fault is in the way of, and returns the failures.
     pub(crate) async fn check(&mut self, prober: PathProber<'_>) -> Vec<String> {
-        let is_fresh = |c: &LastingConnection| c.spoken.elapsed() < MAX_UDP_SILENCE;
-        self.connections.retain(|c| c.way.protocol == PathProtocol::Tcp || is_fresh(c));
+        self.connections.retain(|c| !c.may_have_expired());
         let going_on = self.connections.drain(..).map(|c| (c, ExpectedFate::GoesOn));
         let all = going_on.chain(self.ended.drain(..).map(|c| (c, ExpectedFate::Ends)));
         let checks = all.map(|(mut connection, demand)| async move {
@@ -228,6 +229,15 @@ impl fmt::Display for LastingConnection {
 }
 
 impl LastingConnection {
+    /// Whether an outage has kept it silent for longer than it has to last.
+    fn may_have_expired(&self) -> bool {
+        match (self.way.protocol, self.way.to) {
+            (PathProtocol::Udp, _) => self.spoken.elapsed() >= MAX_UDP_SILENCE,
+            (PathProtocol::Tcp, PathTarget::Direct(_)) => false,
+            (PathProtocol::Tcp, _) => self.spoken.elapsed() >= MAX_TCP_SILENCE,
+        }
+    }
+
     /// Whether this is a UDP flow that has another backend, and is parted from its own by the model's outage or by
     /// the operation.
     fn may_move(&self, operation: ChaosOperation, model: &ChaosModel) -> bool {
