@@ -71,11 +71,17 @@ impl DockerDriver {
     /// network again. Blocks.
     pub(super) fn may_borrow(&self, named: &[IpNet]) -> Result<bool, Error> {
         let is_named = |net| named.iter().any(|wanted| overlap(*wanted, net));
-        let mut of_compose = self.adoptable_networks().filter(|other| other.labels.contains_key(COMPOSE_PROJECT_LABEL));
-        match of_compose.find(|other| other.pools.iter().any(|pool| is_named(pool.net))) {
+        match self.compose_networks().find(|other| other.pools.iter().any(|pool| is_named(pool.net))) {
             Some(older) => Ok(!self.is_listed(&older.id, &self.list_networks_now()?)),
             None => Ok(false),
         }
+    }
+
+    /// Whether `new` matches a network of Compose that this daemon has only just created in dockerd. Docker before 25
+    /// lets Compose create it at the same moment. The reconciler removes such a copy, but would keep one that differs.
+    pub(super) fn is_copy_of_offer(&self, new: &NetworkListItem) -> bool {
+        self.compose_networks()
+            .any(|older| self.is_just_offered(&older.id) && self.difference(new, None, &older).is_none())
     }
 
     /// Adopts the cluster's network for `new`, one of the `listed` networks, if the two match. Blocks.
@@ -240,6 +246,10 @@ impl DockerDriver {
     fn adoptable_networks(&self) -> impl Iterator<Item = NetworkRecord> {
         let all = self.control.all_networks().into_iter();
         all.filter(|network| network.allocator == AddressAllocator::Vxmesh && !is_provisional(&network.name))
+    }
+
+    fn compose_networks(&self) -> impl Iterator<Item = NetworkRecord> {
+        self.adoptable_networks().filter(|network| network.labels.contains_key(COMPOSE_PROJECT_LABEL))
     }
 
     fn is_listed(&self, id: &Id, listed: &[NetworkListItem]) -> bool {

@@ -5,13 +5,15 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::NetworkRecord;
 
 use super::api::{DockerApi, DockerApiError};
+use super::messages::DriverNetworkRequest;
 use super::network_settings::NetworkSettings;
 use super::options::{self, OPTION_LABEL_PREFIX};
+use super::pending_pools::PendingPools;
 use crate::engine::containers::nullable;
 
 /// Docker's networks of this driver: `{"driver":["vxmesh"]}`.
@@ -25,7 +27,7 @@ pub(super) const COMPOSE_HASH_LABEL: &str = "com.docker.compose.config-hash";
 /// lasts.
 pub(super) const MUST_MATCH_LABEL: &str = "vxmesh.must-match";
 
-#[derive(Clone, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct NetworkListItem {
     pub(super) name: String,
@@ -50,6 +52,23 @@ pub(super) async fn list_networks(api: &DockerApi) -> Result<Vec<NetworkListItem
 }
 
 impl NetworkListItem {
+    /// A network that dockerd is creating, as it will list it, but without its name and labels.
+    pub(super) fn of_request(new: &DriverNetworkRequest, pending: &PendingPools) -> NetworkListItem {
+        let mut pools = Vec::new();
+        for pool in new.pools() {
+            let gateway = pool.gateway.map(|gateway| gateway.addr());
+            let range = pending.get(pool.pool).and_then(|pending| pending.range);
+            pools.push(json!({ "Subnet": pool.pool, "Gateway": gateway, "IPRange": range }));
+        }
+        NetworkListItem {
+            id: new.id.clone(),
+            internal: new.internal(),
+            options: new.options(),
+            ipam: json!({ "Config": pools }),
+            ..NetworkListItem::default()
+        }
+    }
+
     /// What the user has asked for. `record` is the cluster's record of this network. Each network with an automatic
     /// subnet has one.
     pub(super) fn settings(&self, record: Option<&NetworkRecord>) -> NetworkSettings {

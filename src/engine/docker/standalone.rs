@@ -122,7 +122,7 @@ impl DockerDriver {
             let texts: Vec<String> = named.iter().map(IpNet::to_string).collect();
             record.labels.insert(NAMED_SUBNETS_LABEL.to_owned(), texts.join(","));
         }
-        if self.may_borrow(&named)? {
+        if self.may_borrow(&named)? || self.is_copy_of_offer(&NetworkListItem::of_request(new, &self.pending_pools)) {
             options::check_ipv6_option(&record.options, &record.subnets)?;
             options::translate(&mut record.options)?;
             record.subnets.retain(|net| !named.contains(net));
@@ -304,6 +304,11 @@ impl DockerDriver {
         }
         // The network that a user is creating may be this one, and Docker before 25 would accept the name twice.
         Ok(self.known().user_created_at.is_some_and(|at| Some(at) > since && at + RECREATION_STEP_TIMEOUT > listed_at))
+    }
+
+    /// Whether this daemon has asked dockerd to create a network a moment ago.
+    pub(super) fn is_just_offered(&self, id: &Id) -> bool {
+        self.known().offered_at.get(id).is_some_and(|at| at.elapsed() < RECREATION_STEP_TIMEOUT)
     }
 
     /// Whether `compose down` seems to have removed a network that is unlisted `since` then.

@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 
+use axum::http::Method;
 use vxmesh_controlplane::tables::COMPOSE_PROJECT_LABEL;
 use vxmesh_datapath::core::policy::{Action, Direction, RuleSpec};
 
@@ -17,6 +18,8 @@ const NEW: &str = "0123456789abcdef";
 struct DockerLists {
     networks: Vec<Value>,
     containers: Vec<Value>,
+    /// The paths of the DELETE requests.
+    deleted: Vec<String>,
 }
 
 struct MockDockerHost {
@@ -32,8 +35,11 @@ async fn with_host(test: impl FnOnce(MockDockerHost) + Send + 'static) {
     let socket = dir.path().join("docker.sock");
     let lists = Arc::<Mutex<DockerLists>>::default();
     let served = lists.clone();
-    let dockerd = Router::new().fallback(async move |uri: Uri| {
-        let lists = served.lock().unwrap();
+    let dockerd = Router::new().fallback(async move |method: Method, uri: Uri| {
+        let mut lists = served.lock().unwrap();
+        if method == Method::DELETE {
+            lists.deleted.push(uri.path().to_owned());
+        }
         json!(if uri.path().ends_with("/networks") { &lists.networks } else { &lists.containers }).to_string()
     });
     let listener = tokio::net::UnixListener::bind(&socket).unwrap();
@@ -119,6 +125,30 @@ async fn a_recreated_network_is_the_clusters_from_its_first_container_and_after_
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn compose_may_create_a_matching_network_just_as_the_daemon_does() {
+    with_host(|host| {
+        let offered = json!({ "Name": "shop", "Id": "offered", "IPAM": { "Config": [{ "Subnet": SHOP_SUBNET }] } });
+        host.lists.lock().unwrap().networks.push(offered);
+        host.docker.remember_network("offered", host.shop).unwrap();
+        let is_refused =
+            |options| host.create_network("shop", SHOP_SUBNET, &options).is_err_and(|e| e.contains("overlaps"));
+        assert!(is_refused(json!({})));
+
+        // In the future, so that a slow machine does not outlast it.
+        host.docker.known().offered_at.insert(host.shop, Instant::now() + Duration::from_secs(3600));
+        assert!(is_refused(json!({ "encrypted": "true" })));
+        host.create_network("shop", SHOP_SUBNET, &json!({})).unwrap();
+        assert!(host.docker.network_for_container(NEW).is_err());
+        host.reconcile();
+
+        let deleted = host.lists.lock().unwrap().deleted.clone();
+        assert!(matches!(&deleted[..], [path] if path.ends_with(NEW)), "{deleted:?}");
+        assert_eq!(host.docker.network_for_container("offered").unwrap().unwrap().id, host.shop);
+    })
+    .await;
 }
 
 #[tokio::test]
