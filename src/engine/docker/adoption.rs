@@ -37,6 +37,8 @@ use crate::host::Error;
 const NETWORK_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A dockerd that is starting answers only after it has tried its containers. [`super::revive`] tries them again.
 const STARTING_DOCKERD_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long after the daemon's own request Compose's request for the same network can still reach the driver.
+const OFFER_RACE_WINDOW: Duration = Duration::from_secs(1);
 
 /// What one of Docker's networks is in the cluster.
 pub(super) enum NetworkBinding {
@@ -82,6 +84,11 @@ impl DockerDriver {
     pub(super) fn is_copy_of_offer(&self, new: &NetworkListItem) -> bool {
         self.compose_networks()
             .any(|older| self.is_just_offered(&older.id) && self.difference(new, None, &older).is_none())
+    }
+
+    /// Whether this daemon has asked dockerd to create a network a moment ago.
+    fn is_just_offered(&self, id: &Id) -> bool {
+        self.known().offered_at.get(id).is_some_and(|at| at.elapsed() < OFFER_RACE_WINDOW)
     }
 
     /// Adopts the cluster's network for `new`, one of the `listed` networks, if the two match. Blocks.

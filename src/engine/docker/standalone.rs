@@ -306,11 +306,6 @@ impl DockerDriver {
         Ok(self.known().user_created_at.is_some_and(|at| Some(at) > since && at + RECREATION_STEP_TIMEOUT > listed_at))
     }
 
-    /// Whether this daemon has asked dockerd to create a network a moment ago.
-    pub(super) fn is_just_offered(&self, id: &Id) -> bool {
-        self.known().offered_at.get(id).is_some_and(|at| at.elapsed() < RECREATION_STEP_TIMEOUT)
-    }
-
     /// Whether `compose down` seems to have removed a network that is unlisted `since` then.
     async fn was_removed_by_down(
         &self,
