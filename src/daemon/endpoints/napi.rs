@@ -18,13 +18,14 @@ impl Control {
             }
             attachment.kind = TapKind::Threaded;
             state.node.change_attachment(&endpoint.id, |stored| stored.kind = TapKind::Threaded);
-            Some((endpoint, attachment, mtu))
+            // Ask under the lock: once that is released, another endpoint may reuse the port id.
+            Some((endpoint, attachment, mtu, self.dataplane.suspend_port(port)))
         });
-        let Some((endpoint, attachment, mtu)) = slow else { return };
+        let Some((endpoint, attachment, mtu, tap)) = slow else { return };
 
         // Close the TAP first: TUNSETIFF fails with EBUSY while another descriptor is attached.
         self.fd_store.release_tap(&endpoint.id);
-        drop(self.dataplane.remove_port(port));
+        drop(tap.wait());
         match reopen(&attachment, &endpoint, mtu) {
             Ok(Some(opened)) => self.resume(port, &endpoint, opened),
             _ => self.port_gone(port),

@@ -64,8 +64,10 @@ pub(super) enum ShardCommand {
     Add(PortId, Tap, PortLimits),
     /// Change a TAP's limits.
     Limit(PortId, PortLimits),
-    /// Give the TAP back, if there is one.
+    /// Give the TAP back, if there is one, and forget its container.
     Remove(PortId, channel::Sender<Option<Tap>>),
+    /// Give the TAP back, if there is one, and keep its container's connections for the next TAP with this number.
+    Suspend(PortId, channel::Sender<Option<Tap>>),
     /// Report and reset the counters of a VM's packet socket.
     VmStats(PortId, channel::Sender<Option<(u64, u64)>>),
     /// Report the bandwidth limits for which frames of a TAP wait.

@@ -304,6 +304,7 @@ impl Shard {
             // TAPs.
             ShardCommand::Add(id, tap, limits) => self.add(id, tap, limits),
             ShardCommand::Remove(id, reply) => answer(&reply, self.remove(id)),
+            ShardCommand::Suspend(id, reply) => answer(&reply, self.take_tap(id)),
             ShardCommand::Limit(id, limits) => self.set_limits(id, limits),
             ShardCommand::VmStats(id, reply) => answer(&reply, forwarder.ports.tap(id).and_then(Tap::take_vm_stats)),
             ShardCommand::ReachedRates(id, reply) => answer(&reply, forwarder.ports.shapers.reached_rates(now, id)),
@@ -468,7 +469,11 @@ impl Shard {
     }
 
     fn add(&mut self, id: PortId, tap: Tap, limits: PortLimits) {
-        self.remove(id);
+        // A suspended port has no TAP, and keeps its container's connections.
+        if self.forwarder.ports.tap(id).is_some() {
+            self.remove(id);
+        }
+
         let token = Token(id.0 as usize);
         let fd = tap.as_raw_fd();
         match self.poll.registry().register(&mut SourceFd(&fd), token, Interest::READABLE) {
@@ -487,7 +492,13 @@ impl Shard {
     }
 
     fn remove(&mut self, id: PortId) -> Option<Tap> {
-        let tap = self.forwarder.remove(self.now(), id)?;
+        self.forwarder.forget_container(self.now(), id);
+        self.take_tap(id)
+    }
+
+    /// Stops serving a TAP, and keeps what is known of its container.
+    fn take_tap(&mut self, id: PortId) -> Option<Tap> {
+        let tap = self.forwarder.ports.remove(id)?;
         // close(2) does not remove a TAP from epoll while another process has a duplicate descriptor. Deregistering
         // fails only if the TAP is not registered.
         let _ = self.poll.registry().deregister(&mut SourceFd(&tap.as_raw_fd()));

@@ -1,10 +1,12 @@
 //! The addresses that names open.
 
 use hickory_proto::rr::Record;
+use socket2::{Domain, Socket, Type};
 
 use super::sites::{Sites, pass};
 use support::dns::{can, data};
 use support::netns::Netns;
+use support::wait_until;
 use support::zone_server::address_record;
 
 #[test]
@@ -55,4 +57,27 @@ fn a_restart_remembers_which_addresses_a_name_has_opened() {
     pass(&accepted, &client, b"the server first");
     pass(&client, &accepted, b"and the client");
     assert!(sites.reaches("203.0.113.5", 22) && !sites.reaches("203.0.113.6", 22));
+}
+
+/// A busy host can switch any container's TAP at any time. Many raw sockets are the sure way to cause it.
+#[test]
+fn a_switch_to_threaded_napi_keeps_connections_and_opened_addresses() {
+    need!(can());
+    let sites = Sites::allowing("a.test", &[]);
+    let server = sites.listen(22);
+    sites.resolve("a.test", "203.0.113.5");
+    let (client, accepted) = sites.pair(&server, "203.0.113.5");
+
+    let open = |_| Socket::new(Domain::PACKET, Type::RAW, None).unwrap();
+    let _sockets = sites.container.enter(|| Vec::from_iter((0..100).map(open)));
+    wait_until("the TAP is switched", || sites.host.log().contains("switched to threaded NAPI"));
+
+    pass(&accepted, &client, b"the server first");
+    pass(&client, &accepted, b"and the client");
+    assert!(sites.reaches("203.0.113.5", 22) && !sites.reaches("203.0.113.6", 22));
+
+    // The next container has the same port number.
+    sites.host.ok("detach box");
+    sites.host.ok(&format!("attach red --netns {} --name box --allow a.test", sites.container.name()));
+    assert!(!sites.reaches("203.0.113.5", 22));
 }

@@ -34,7 +34,6 @@ use super::read_ahead::ReadAhead;
 use super::relay::RelayQueue;
 use super::shared::{LinkGossip, SharedByShards};
 use super::stalls::TapWriteTimer;
-use super::tap::Tap;
 use super::uplink::{UplinkMessage, UplinkTarget};
 use crate::core::Now;
 use crate::core::balance::BalancerStats;
@@ -256,15 +255,12 @@ impl ShardForwarder {
         plan
     }
 
-    /// Removes a TAP, and closes the records of its connections.
-    pub(super) fn remove(&mut self, now: Now, id: PortId) -> Option<Tap> {
+    /// Closes the records of a container's connections, and forgets the addresses that its names have opened.
+    pub(super) fn forget_container(&mut self, now: Now, id: PortId) {
         self.ports.connections.close(id, now, &|owner, key| self.switch.backend_of(owner, key));
-        if self.ports.tap(id).is_some() {
-            // The next container with this number must not get what is still queued for this one.
-            self.record_dns_answers(now);
-            self.ports.connections.forget_queries(id);
-        }
-        self.ports.remove(id)
+        // The next container with this number must not get what is still queued for this one.
+        self.record_dns_answers(now);
+        self.ports.connections.forget_queries(id);
     }
 
     /// Takes in what the resolver has told the shard's containers.

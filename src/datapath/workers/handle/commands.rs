@@ -60,6 +60,13 @@ impl Dataplane {
         self.ask(shard, |done| ShardCommand::Remove(id, done))
     }
 
+    /// Takes a TAP back in order to reopen it. Its container's connections, and the addresses that its names have
+    /// opened, stay until the port is removed.
+    pub fn suspend_port(&self, id: PortId) -> PendingReply<Option<Tap>> {
+        let shard = self.ports().get(&id).copied().unwrap_or(ShardId::COMMON);
+        self.ask(shard, |done| ShardCommand::Suspend(id, done))
+    }
+
     /// Sets the other hosts. This host keeps encrypted sessions with those that are wanted.
     pub fn set_peers(&self, config: seal::SealConfig) {
         let pending = self.pending_peers.load_full();
