@@ -82,8 +82,9 @@ impl DockerDriver {
     /// Whether `new` matches a network of Compose that this daemon has only just created in dockerd. Docker before 25
     /// lets Compose create it at the same moment. The reconciler removes such a copy, but would keep one that differs.
     pub(super) fn is_copy_of_offer(&self, new: &NetworkListItem) -> bool {
-        self.compose_networks()
-            .any(|older| self.is_just_offered(&older.id) && self.difference(new, None, &older).is_none())
+        let is_original =
+            |older: NetworkRecord| self.is_just_offered(&older.id) && self.difference(new, None, &older).is_none();
+        self.api.allows_duplicate_network_names() && self.compose_networks().any(is_original)
     }
 
     /// Whether this daemon has asked dockerd to create a network a moment ago.

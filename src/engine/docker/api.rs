@@ -27,6 +27,8 @@ const DOCKER_API_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The latest version of the API that this code was tested with: 1.51, of Docker 28.
 const TESTED_API_VERSION: u32 = 51;
+/// The API version of Docker 25, which refuses a second network with the same name.
+const UNIQUE_NETWORK_NAMES_API_VERSION: u32 = 44;
 
 /// The root helper's answer if it cannot reach dockerd.
 pub(super) const DOCKERD_AWAY_STATUS: StatusCode = StatusCode::BAD_GATEWAY;
@@ -86,6 +88,11 @@ impl DockerApi {
 
     pub fn socket(&self) -> &Path {
         &self.socket
+    }
+
+    /// Whether dockerd may create two networks with the same name. True while its version is unknown.
+    pub(super) fn allows_duplicate_network_names(&self) -> bool {
+        self.version.load(Relaxed) < UNIQUE_NETWORK_NAMES_API_VERSION
     }
 
     /// GETs a JSON object.

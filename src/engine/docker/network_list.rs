@@ -52,7 +52,8 @@ pub(super) async fn list_networks(api: &DockerApi) -> Result<Vec<NetworkListItem
 }
 
 impl NetworkListItem {
-    /// A network that dockerd is creating, as it will list it, but without its name and labels.
+    /// A network that dockerd is creating, as it will list it, but without its name and labels. Nothing tells
+    /// an automatic subnet from a named one here, so a network with one matches no existing network.
     pub(super) fn of_request(new: &DriverNetworkRequest, pending: &PendingPools) -> NetworkListItem {
         let mut pools = Vec::new();
         for pool in new.pools() {

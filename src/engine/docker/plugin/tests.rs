@@ -4,7 +4,7 @@ use std::sync::Mutex;
 
 use axum::http::Method;
 use vxmesh_controlplane::tables::COMPOSE_PROJECT_LABEL;
-use vxmesh_datapath::core::policy::{Action, Direction, RuleSpec};
+use vxmesh_datapath::core::policy::{Action, Direction, RuleSpec, Subject};
 
 use super::*;
 
@@ -20,6 +20,7 @@ struct DockerLists {
     containers: Vec<Value>,
     /// The paths of the DELETE requests.
     deleted: Vec<String>,
+    is_before_docker_25: bool,
 }
 
 struct MockDockerHost {
@@ -40,7 +41,8 @@ async fn with_host(test: impl FnOnce(MockDockerHost) + Send + 'static) {
         if method == Method::DELETE {
             lists.deleted.push(uri.path().to_owned());
         }
-        json!(if uri.path().ends_with("/networks") { &lists.networks } else { &lists.containers }).to_string()
+        let list = if uri.path().ends_with("/networks") { &lists.networks } else { &lists.containers };
+        ([("api-version", if lists.is_before_docker_25 { "1.43" } else { "1.44" })], json!(list).to_string())
     });
     let listener = tokio::net::UnixListener::bind(&socket).unwrap();
     tokio::spawn(crate::host::http::unix::serve(listener, dockerd, 1024, std::future::pending()));
@@ -79,6 +81,23 @@ impl MockDockerHost {
             "IPAM": { "Config": [{ "Subnet": pool }] },
         }));
         Ok(pool)
+    }
+
+    fn refuses_subnet_of_shop(&self, options: &Value) -> bool {
+        self.create_network("shop", SHOP_SUBNET, options).is_err_and(|e| e.contains("overlaps"))
+    }
+
+    /// Gives dockerd the network `shop`, with the id `offered`.
+    fn list_shop(&self) {
+        let offered = json!({ "Name": "shop", "Id": "offered", "IPAM": { "Config": [{ "Subnet": SHOP_SUBNET }] } });
+        self.lists.lock().unwrap().networks.push(offered);
+        self.docker.remember_network("offered", self.shop).unwrap();
+    }
+
+    /// Acts as if the daemon had just created `shop` in dockerd.
+    fn note_offer_of_shop(&self) {
+        // In the future, so that a slow machine does not outlast it.
+        self.docker.known().offered_at.insert(self.shop, Instant::now() + Duration::from_secs(3600));
     }
 
     /// Removes the network that a test has created.
@@ -130,16 +149,12 @@ async fn a_recreated_network_is_the_clusters_from_its_first_container_and_after_
 #[tokio::test]
 async fn compose_may_create_a_matching_network_just_as_the_daemon_does() {
     with_host(|host| {
-        let offered = json!({ "Name": "shop", "Id": "offered", "IPAM": { "Config": [{ "Subnet": SHOP_SUBNET }] } });
-        host.lists.lock().unwrap().networks.push(offered);
-        host.docker.remember_network("offered", host.shop).unwrap();
-        let is_refused =
-            |options| host.create_network("shop", SHOP_SUBNET, &options).is_err_and(|e| e.contains("overlaps"));
-        assert!(is_refused(json!({})));
+        host.lists.lock().unwrap().is_before_docker_25 = true;
+        host.list_shop();
+        assert!(host.refuses_subnet_of_shop(&json!({})));
 
-        // In the future, so that a slow machine does not outlast it.
-        host.docker.known().offered_at.insert(host.shop, Instant::now() + Duration::from_secs(3600));
-        assert!(is_refused(json!({ "encrypted": "true" })));
+        host.note_offer_of_shop();
+        assert!(host.refuses_subnet_of_shop(&json!({ "encrypted": "true" })));
         host.create_network("shop", SHOP_SUBNET, &json!({})).unwrap();
         assert!(host.docker.network_for_container(NEW).is_err());
         host.reconcile();
@@ -147,6 +162,32 @@ async fn compose_may_create_a_matching_network_just_as_the_daemon_does() {
         let deleted = host.lists.lock().unwrap().deleted.clone();
         assert!(matches!(&deleted[..], [path] if path.ends_with(NEW)), "{deleted:?}");
         assert_eq!(host.docker.network_for_container("offered").unwrap().unwrap().id, host.shop);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_network_with_an_automatic_subnet_is_no_copy_and_keeps_its_rules() {
+    with_host(|host| {
+        host.lists.lock().unwrap().is_before_docker_25 = true;
+        host.list_shop();
+        host.note_offer_of_shop();
+
+        let pool = host.create_network("other", AUTOMATIC, &json!({ "deny": "private" })).unwrap();
+        let network = Subject::Network(host.start_container(&pool).unwrap().network);
+
+        assert_ne!(network, Subject::Network(host.shop));
+        assert!(host.docker.control.read_node(|node, _| node.tables.has_enforced_rules(&network)));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn docker_25_makes_no_copy_so_a_taken_subnet_is_refused_at_once() {
+    with_host(|host| {
+        host.list_shop();
+        host.note_offer_of_shop();
+        assert!(host.refuses_subnet_of_shop(&json!({})));
     })
     .await;
 }
