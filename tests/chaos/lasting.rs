@@ -21,7 +21,7 @@ use crate::status::excuses;
 
 /// Without another backend, a UDP flow to a host that counts as down is kept for 30 s after the last answer.
 const MAX_UDP_SILENCE: Duration = Duration::from_secs(15);
-/// A TCP connection through a virtual IP or a published port ends once its backend's host has been away for this long.
+/// A TCP connection through a virtual IP or a published port ends once its backend's host has been down for this long.
 const MAX_TCP_SILENCE: Duration = Duration::from_secs(5 * 60);
 /// With another backend, a UDP flow must outlast an outage of this length.
 const LONGEST_STALL: Duration = Duration::from_secs(6);
@@ -49,6 +49,8 @@ struct LastingConnection {
     opened: SystemTime,
     opened_in_step: usize,
     spoken: Instant,
+    /// Whether a host may have counted as down since `spoken`.
+    has_met_down_host: bool,
     /// Since when the backend is out of reach, for a UDP flow that has another one.
     stalled: Option<Instant>,
 }
@@ -72,6 +74,7 @@ impl LastingConnections {
             }
         }
         for mut connection in std::mem::take(&mut self.connections) {
+            connection.has_met_down_host |= model.outage.is_some_and(|outage| outage.fault.silences_a_host());
             if connection.may_move(operation, model) {
                 connection.stalled.get_or_insert_with(Instant::now);
             }
@@ -191,6 +194,7 @@ impl LastingConnections {
                 opened,
                 opened_in_step: step,
                 spoken,
+                has_met_down_host: false,
                 stalled: None,
             }))
         };
@@ -234,7 +238,7 @@ impl LastingConnection {
         match (self.way.protocol, self.way.to) {
             (PathProtocol::Udp, _) => self.spoken.elapsed() >= MAX_UDP_SILENCE,
             (PathProtocol::Tcp, PathTarget::Direct(_)) => false,
-            (PathProtocol::Tcp, _) => self.spoken.elapsed() >= MAX_TCP_SILENCE,
+            (PathProtocol::Tcp, _) => self.has_met_down_host && self.spoken.elapsed() >= MAX_TCP_SILENCE,
         }
     }
 
@@ -286,7 +290,7 @@ impl LastingConnection {
         let second = if self.first == Speaker::Client { Speaker::Server } else { Speaker::Client };
         for speaker in [self.first, second] {
             match prober.deadline.limit(self.speak(speaker, prober.servers)).await {
-                Some(Ok(())) => self.spoken = Instant::now(),
+                Some(Ok(())) => (self.spoken, self.has_met_down_host) = (Instant::now(), false),
                 Some(Err(error)) => return Err(format!("when the {speaker:?} speaks: {error}")),
                 None => return Err(format!("it hangs when the {speaker:?} speaks")),
             }

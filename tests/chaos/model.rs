@@ -80,6 +80,11 @@ impl InjectedFault {
         }
     }
 
+    /// Whether a host answers no gossip, so that others may count it as down.
+    pub(crate) fn silences_a_host(self) -> bool {
+        matches!(self, InjectedFault::Stopped(_) | InjectedFault::Isolated(_) | InjectedFault::ControlPortClosed)
+    }
+
     /// Whether hosts are neither cut off nor well.
     pub(crate) fn is_partial(self) -> bool {
         matches!(self, InjectedFault::ControlTcpClosed | InjectedFault::DataLoss { .. })
