@@ -1,4 +1,4 @@
-//! Drains beside a host that does not report direct clients.
+//! Drains beside a host of a release. Before 0.8, it does not report direct clients.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use support::lab::{wait_members, wait_network};
 use support::pages::{Call, Page};
 use support::{root, wait_until};
 
-for_releases!(direct_clients_on_an_older_host_are_drained: with_0_6 = "0.6"; with_0_7 = "0.7");
+for_releases!(direct_clients_on_an_older_host_are_drained: with_0_6 = "0.6", with_0_7 = "0.7"; with_0_8 = "0.8");
 
 fn direct_clients_on_an_older_host_are_drained(version: &str) {
     need!(root());

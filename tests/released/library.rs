@@ -13,7 +13,7 @@
 #![allow(clippy::all, reason = "it is generated, and frozen")]
 
 // A new release needs a function below.
-const _: () = assert!(crate::RELEASED.len() == 7);
+const _: () = assert!(crate::RELEASED.len() == 8);
 
 fn any<T>() -> T {
     unreachable!()
@@ -45,4 +45,8 @@ async fn written_against_0_6() {
 
 async fn written_against_0_7() {
     include!("0.7/library")
+}
+
+async fn written_against_0_8() {
+    include!("0.8/library")
 }

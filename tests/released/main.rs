@@ -12,6 +12,7 @@
 //! | [`library`] | programs for each release's Rust library compile |
 //! | [`new_types`] | the library's new types can grow |
 //! | [`states`] | today's daemons start on recorded states |
+//! | [`docker_state`] | the same for a host that serves Docker |
 //! | [`mixed`] | hosts of all versions in one cluster |
 //! | [`rules`] | rules that a release cannot read |
 //! | [`drain`] | direct clients of a backend that drains, on a host of the release |
@@ -32,6 +33,7 @@ extern crate support;
 mod bytes;
 mod checksums;
 mod costs;
+mod docker_state;
 mod drain;
 mod edge_process;
 mod library;
@@ -55,7 +57,7 @@ use support::host::Host;
 support::ignore_without_root!();
 
 /// All released versions, each a directory beside this file.
-const RELEASED: &[&str] = &["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"];
+const RELEASED: &[&str] = &["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"];
 
 /// Returns today's version without its last number.
 fn release() -> &'static str {
@@ -88,10 +90,10 @@ use released;
 macro_rules! for_each_release {
     ($($test:ident),+ $(,)?) => {
         // A new release needs a test below.
-        const _: () = assert!($crate::RELEASED.len() == 7);
+        const _: () = assert!($crate::RELEASED.len() == 8);
         $($crate::for_releases!(
             $test: with_0_1 = "0.1", with_0_2 = "0.2", with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5",
-            with_0_6 = "0.6"; with_0_7 = "0.7"
+            with_0_6 = "0.6", with_0_7 = "0.7"; with_0_8 = "0.8"
         );)+
     };
 }

@@ -33,11 +33,11 @@ const AWAY: (&str, &str) = ("away", "10.72.0.99");
 const ABSENT_HOSTS: [&str; 2] = ["h2", "h3"];
 /// The releases whose states have what was new in them, and tests of their own. The others are as
 /// `tests/released/record` leaves them.
-const WITH_OWN_TESTS: [&str; 5] = ["0.3", "0.4", "0.5", "0.6", "0.7"];
+const WITH_OWN_TESTS: [&str; 6] = ["0.3", "0.4", "0.5", "0.6", "0.7", "0.8"];
 type Records<'a> = TableDefinition<'a, &'static str, &'static [u8]>;
 
 /// The unpacked files of a recorded host.
-struct Files {
+pub(crate) struct Files {
     name: &'static str,
     /// The data directory.
     data: PathBuf,
@@ -48,7 +48,7 @@ struct Files {
 
 impl Files {
     /// Returns the recorded hosts of a cluster.
-    fn of(version: &str) -> Vec<Files> {
+    pub(crate) fn of(version: &str) -> Vec<Files> {
         let dir = Arc::new(tempfile::Builder::new().prefix("vxmesh-released-").tempdir().unwrap());
         let mut tar = Command::new("tar");
         // Root gets the recorded owners and modes, which a daemon with `--user` has set.
@@ -72,7 +72,7 @@ impl Files {
                 vec![files("h1", "data", Some("expected")), files("h4", "hidden", Some("expected-hidden"))]
             }
             "0.5" => vec![files("h1", "data", Some("expected")), files("h3", "backup", None)],
-            "0.6" | "0.7" => vec![files("h2", "data", Some("expected"))],
+            "0.6" | "0.7" | "0.8" => vec![files("h2", "data", Some("expected"))],
             _ => vec![files("north", "north/data", Some("north")), files("south", "south/data", Some("south"))],
         }
     }
@@ -83,6 +83,55 @@ impl Files {
 
     fn list(&self, what: &str) -> Value {
         serde_json::from_str(&self.text(&format!("{what}.json"))).unwrap()
+    }
+
+    /// Waits until the host prints what it printed then, but for the `ignored` fields. `lists` has the name of each
+    /// recorded list, and its command. `vxmesh` runs a command on the host, and `rename` writes today's names of
+    /// namespaces into a recorded list.
+    fn wait_same_lists(
+        &self,
+        lists: &[(&str, &str)],
+        ignored: &[&str],
+        vxmesh: impl Fn(&str) -> String,
+        rename: impl Fn(&str) -> String,
+    ) {
+        let mut differences = Vec::new();
+        let same = holds_within(CONVERGENCE_WAIT, || {
+            differences.clear();
+            for (what, command) in lists {
+                let then = rename(&self.list(what).to_string());
+                let now = vxmesh(&format!("{command} --format json"));
+                let [then, now] = [then, now].map(|text| without_absent(serde_json::from_str(&text).unwrap()));
+                compare(&format!("{}: {what}", self.name), &then, &now, ignored, &mut differences);
+            }
+            differences.is_empty()
+        });
+        assert!(same, "{differences:#?}");
+    }
+
+    /// As [`Files::wait_same_lists`], for the lists, the export and the token that each state in [`WITH_OWN_TESTS`] has.
+    pub(crate) fn wait_same_output(&self, vxmesh: impl Fn(&str) -> String, rename: impl Fn(&str) -> String) {
+        let endpoints = self.list("endpoint");
+        let ids: Vec<&str> = endpoints.as_array().unwrap().iter().map(|it| it["id"].as_str().unwrap()).collect();
+        let inspect_endpoints = format!("endpoint inspect {}", ids.join(" "));
+        let networks = self.list("inspect");
+        let ids: Vec<&str> = networks.as_array().unwrap().iter().map(|it| it["Id"].as_str().unwrap()).collect();
+        let inspect_networks = format!("network inspect {}", ids.join(" "));
+        let lists = [
+            ("inspect", inspect_networks.as_str()),
+            ("endpoint", inspect_endpoints.as_str()),
+            ("service", "service ls"),
+            ("node", "node ls"),
+            ("policy", "policy ls"),
+            ("cluster", "cluster inspect"),
+        ];
+        // Peers, backends and paths follow the absent hosts' state, and a hidden host's control port is new at each
+        // start.
+        let ignored = [LIVE, &["Containers", "Peers", "backends", "path", "control"]].concat();
+        self.wait_same_lists(&lists, &ignored, &vxmesh, rename);
+
+        assert_eq!(vxmesh("export"), self.text("export.toml"));
+        assert_eq!(sha256(&vxmesh("cluster token -q")), self.text("token.sha256")[..64]);
     }
 }
 
@@ -271,49 +320,15 @@ impl<const N: usize> Restored<N> {
         hosts.filter(|(_, _, files)| files.printed.is_some())
     }
 
-    /// Waits until each host prints what it printed then, but for the `ignored` fields. `lists` has the name of each
-    /// recorded list, and its command.
     fn wait_same_lists(&self, lists: &[(&str, &str)], ignored: &[&str]) {
         for (host, containers, files) in self.hosts_with_output() {
-            let mut differences = Vec::new();
-            let same = holds_within(CONVERGENCE_WAIT, || {
-                differences.clear();
-                for (what, command) in lists {
-                    let then = containers.rename(&files.list(what).to_string());
-                    let now = host.ok(&format!("{command} --format json"));
-                    let [then, now] = [then, now].map(|text| without_absent(serde_json::from_str(&text).unwrap()));
-                    compare(&format!("{}: {what}", files.name), &then, &now, ignored, &mut differences);
-                }
-                differences.is_empty()
-            });
-            assert!(same, "{differences:#?}\n{}", host.log());
+            files.wait_same_lists(lists, ignored, |line| host.ok(line), |text| containers.rename(text));
         }
     }
 
-    /// Compares the lists, the export and the token, which each state in [`WITH_OWN_TESTS`] has.
     fn wait_same_output(&self) {
-        let endpoints = self.files[0].list("endpoint");
-        let ids: Vec<&str> = endpoints.as_array().unwrap().iter().map(|it| it["id"].as_str().unwrap()).collect();
-        let inspect_endpoints = format!("endpoint inspect {}", ids.join(" "));
-        let networks = self.files[0].list("inspect");
-        let ids: Vec<&str> = networks.as_array().unwrap().iter().map(|it| it["Id"].as_str().unwrap()).collect();
-        let inspect_networks = format!("network inspect {}", ids.join(" "));
-        let lists = [
-            ("inspect", inspect_networks.as_str()),
-            ("endpoint", inspect_endpoints.as_str()),
-            ("service", "service ls"),
-            ("node", "node ls"),
-            ("policy", "policy ls"),
-            ("cluster", "cluster inspect"),
-        ];
-        // Peers, backends and paths follow the absent hosts' state, and a hidden host's control port is new at each
-        // start.
-        let ignored = [LIVE, &["Containers", "Peers", "backends", "path", "control"]].concat();
-        self.wait_same_lists(&lists, &ignored);
-
-        for (host, _, files) in self.hosts_with_output() {
-            assert_eq!(host.ok("export"), files.text("export.toml"));
-            assert_eq!(sha256(&host.ok("cluster token -q")), files.text("token.sha256")[..64]);
+        for (host, containers, files) in self.hosts_with_output() {
+            files.wait_same_output(|line| host.ok(line), |text| containers.rename(text));
         }
     }
 

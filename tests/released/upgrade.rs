@@ -189,6 +189,12 @@ mod long {
         upgrade_and_downgrade_under_load("0.7");
     }
 
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn no_lookup_and_no_connection_fails_over_an_upgrade_from_0_8_and_back_under_load() {
+        upgrade_and_downgrade_under_load("0.8");
+    }
+
     fn upgrade_and_downgrade_under_load(version: &str) {
         let released = released!(version);
         let mut lab = RestartLab::start(&released, "", &[3, 1]);
