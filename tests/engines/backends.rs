@@ -1,6 +1,6 @@
 //! Containers of Docker without Swarm that have the label `vxmesh.service`.
 
-use support::engines::{self, Host, Underlay};
+use support::engines::{self, Docker, Host, Underlay};
 use support::wait_until;
 
 use crate::recreated::advised_command;
@@ -12,8 +12,8 @@ const CREATE_SERVICE: &str = "vxmesh service create web --network shop --publish
 const HEALTHCHECK: &str = "--health-cmd 'test -e /ok' --health-interval 500ms --health-retries 1";
 
 /// A host with the networks `shop` and `other`.
-fn docker_host(underlay: &Underlay) -> Host {
-    let host = Host::start(underlay, 1);
+fn docker_host(underlay: &Underlay, docker: Docker) -> Host {
+    let host = Host::start_with(underlay, 1, docker);
     host.start_vxmesh();
     host.run("vxmesh network create shop; vxmesh network create other");
     eventually(&host, "docker network inspect shop other");
@@ -36,11 +36,17 @@ fn wait_published(underlay: &Underlay, host: &Host) {
     wait_until(&ask, || underlay.run(&ask).ends_with(" 192.0.2.254"));
 }
 
+/// Removes an image that stopped containers use. Given its name, the image store of Docker 29 would keep it for them.
+fn remove_image(host: &Host, name: &str) {
+    let id = host.docker(&["image", "inspect", "--format", "{{.Id}}", name]);
+    host.run(&format!("docker rmi --force {id}; ! docker image inspect {id}"));
+}
+
 #[test]
 fn a_container_is_a_backend_while_it_is_healthy_and_until_its_stop_signal() {
     need!(engines::can_run());
     let underlay = Underlay::new();
-    let host = &docker_host(&underlay);
+    let host = &docker_host(&underlay, Docker::Current);
     host.run(CREATE_SERVICE);
     // As a first process without a handler, httpd ignores SIGTERM.
     host.run(&format!("{RUN} --name one --stop-timeout 600 {HEALTHCHECK} busybox httpd -f -p 0.0.0.0:80 -h /www"));
@@ -72,7 +78,7 @@ fn a_container_is_a_backend_while_it_is_healthy_and_until_its_stop_signal() {
 fn a_backend_has_its_services_rules_from_its_first_packet_and_after_each_restart() {
     need!(engines::can_run());
     let underlay = Underlay::new();
-    let host = &docker_host(&underlay);
+    let host = &docker_host(&underlay, Docker::Current);
     host.run(&format!("{CREATE_SERVICE}; vxmesh policy allow service:web 192.0.2.99"));
     let probe = "ping -c 1 -w 1 192.0.2.254 >/dev/null && echo open || echo closed; exec web 2>/dev/null";
     host.run("docker export $(docker create busybox) | docker import - doomed");
@@ -84,7 +90,9 @@ fn a_backend_has_its_services_rules_from_its_first_packet_and_after_each_restart
     wait_published(&underlay, host);
 
     // Without its image, nothing tells any more whose label it is. Docker removes no image of a running container.
-    host.run("docker stop -t 0 one; docker rmi --force doomed; docker start one");
+    host.run("docker stop -t 0 one");
+    remove_image(host, "doomed");
+    host.run("docker start one");
     wait_published(&underlay, host);
 
     host.stop_docker();
@@ -95,7 +103,8 @@ fn a_backend_has_its_services_rules_from_its_first_packet_and_after_each_restart
     // One that has never run must not start without the rules.
     host.run("docker export $(docker create busybox) | docker import - doomed");
     host.run(&format!("{} --name two doomed sh -c '{probe}'", RUN.replace("run --detach", "create")));
-    host.run("docker rmi --force doomed; docker start two");
+    remove_image(host, "doomed");
+    host.run("docker start two");
     host.wait_problem("labels_refused", &["two", "its image was removed"]);
     eventually(host, "docker logs two | grep closed");
 }
@@ -104,7 +113,8 @@ fn a_backend_has_its_services_rules_from_its_first_packet_and_after_each_restart
 fn only_a_containers_own_label_joins_and_status_explains_the_rest() {
     need!(engines::can_run());
     let underlay = Underlay::new();
-    let host = &docker_host(&underlay);
+    // With Docker 28 on a busy host, `network connect` can leave the default route's mark on both endpoints.
+    let host = &docker_host(&underlay, Docker::Oldest);
     host.run(&format!("{RUN} --name one --network-alias web busybox web"));
     host.run(&format!("{RUN} --name shell --label com.docker.compose.oneoff=True busybox web"));
     host.run(&format!("{RUN} --name task --label com.docker.swarm.service.id=abc busybox web"));
@@ -120,7 +130,9 @@ fn only_a_containers_own_label_joins_and_status_explains_the_rest() {
     host.run(&format!("{CREATE_SERVICE} 2>&1 | grep 'web is already the name of endpoint web'"));
 
     // It also keeps its traffic when its image is gone.
-    host.run("docker stop -t 0 web heir; docker rmi --force labelled; docker start web");
+    host.run("docker stop -t 0 web heir");
+    remove_image(host, "labelled");
+    host.run("docker start web");
     host.wait_problem("label_image_removed", &["container web"]);
     eventually(host, "docker exec web ping -c 1 -w 1 shell");
     host.run("docker rm --force web heir; docker commit one labelled");

@@ -1,7 +1,7 @@
 //! Where vxmesh meets the other parts of dockerd: its bridges, its resolver, its firewall and its socket.
 
 use crate::swarm::{self, eventually};
-use support::engines::{self, Host, Underlay};
+use support::engines::{self, COMPOSE_1, Docker, Host, Underlay};
 use support::wait_until;
 
 /// `docker` in the context `vxmesh`.
@@ -36,8 +36,7 @@ while True:
 "#;
 
 fn can_run() -> Result<(), String> {
-    engines::can_run()
-        .and_then(|()| ["dig", "docker-compose", "pgrep", "python3"].into_iter().try_for_each(support::tool))
+    engines::can_run().and_then(|()| ["dig", COMPOSE_1, "pgrep", "python3"].into_iter().try_for_each(support::tool))
 }
 
 fn pid_of(host: &Host, container: &str) -> String {
@@ -61,7 +60,7 @@ pub(crate) fn ask_mount(host: &Host, container: &str, path: &str) -> String {
 fn without_swarm_routes_names_and_compose_files_work_as_on_dockers_networks() {
     need!(can_run());
     let underlay = Underlay::new();
-    let [a, b] = &[1, 2].map(|number| Host::start(&underlay, number));
+    let [a, b] = &[1, 2].map(|number| Host::start_with(&underlay, number, Docker::Current));
     [a, b].into_iter().for_each(Host::start_vxmesh);
     let token = a.run("vxmesh cluster token --quiet");
     b.run(&format!("vxmesh cluster join --token {token} {}:7947", a.address()));
@@ -69,7 +68,7 @@ fn without_swarm_routes_names_and_compose_files_work_as_on_dockers_networks() {
     eventually(b, "docker network inspect blue");
     underlay.run("ip address add 2001:db8::254/64 dev br0 nodad");
 
-    // The two hosts have different versions of Docker.
+    // In `tests/long`, the two hosts have different versions of Docker.
     std::thread::scope(|scope| {
         for (number, host, other) in [(1, a, b), (2, b, a)] {
             scope.spawn(move || {
@@ -139,11 +138,10 @@ fn names_follow_a_rename(a: &Host, b: &Host) {
 }
 
 fn a_compose_file_for_dockers_drivers_works(a: &Host, b: &Host) {
-    let compose = "cd /run/shop; DOCKER_HOST=unix:///run/vxmesh/docker.sock docker-compose";
     for (host, name) in [(a, "front"), (b, "back")] {
         let file = COMPOSE.replace("NAME", name);
         host.run(&format!("mkdir /run/shop; cat >/run/shop/docker-compose.yml <<'END'\n{file}END"));
-        host.run(&format!("{compose} up -d"));
+        host.run(&format!("cd /run/shop; DOCKER_HOST=unix:///run/vxmesh/docker.sock {} up -d", host.compose()));
         eventually(b, "docker network inspect shop_default");
     }
     eventually(b, "docker exec $(docker ps --quiet --filter name=back) get front | grep 10.");

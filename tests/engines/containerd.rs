@@ -1,7 +1,6 @@
 //! containerd, which runs the CNI plug-in for pods. The tests call containerd as a kubelet does.
 
 use std::fs;
-use std::path::Path;
 use std::process::Output;
 
 use support::engines::{self, Host, Underlay};
@@ -167,11 +166,7 @@ fn is_ready(host: &Host) -> bool {
 
 #[test]
 fn each_host_leads_a_port_to_its_own_pod_and_says_when_pods_get_no_network() {
-    let newer = || match Path::new(NEWER).exists() {
-        true => Ok(()),
-        false => Err(format!("there is no {NEWER}: `tests/install gate` gets it from Debian's next release")),
-    };
-    need!(engines::can_run().and_then(|()| newer()));
+    need!(engines::can_run().and_then(|()| support::installed(NEWER)));
     let underlay = Underlay::new();
     let hosts = hosts(&underlay, &format!("ln -s {NEWER}/* /run/bin/"));
     assert!(hosts[0].run("containerd --version").contains(" 2."));

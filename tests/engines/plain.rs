@@ -1,7 +1,7 @@
 //! dockerds without Swarm.
 
 use crate::swarm::eventually;
-use support::engines::{self, Host, Underlay};
+use support::engines::{self, COMPOSE_1, Host, Underlay};
 use support::wait_until;
 
 /// A service of each host. `NAME` and `PORT` differ.
@@ -113,22 +113,23 @@ fn a_containers_queries_wait_for_the_next_daemon() {
     assert_eq!(rules(), before);
 }
 
-/// A project on both hosts has one network.
+/// A project on both hosts has one network. This keeps Docker 20.10 and Compose 1 in the gate.
 fn compose(a: &Host, b: &Host) {
-    need!(support::tool("docker-compose"));
+    need!(support::tool(COMPOSE_1));
+    let compose = |host: &Host, arguments: &str| format!("cd /run/shop; {} {arguments}", host.compose());
     for (host, name, port) in [(a, "front", "8081"), (b, "back", "8082")] {
         let file = COMPOSE.replace("NAME", name).replace("PORT", port);
         host.run(&format!("mkdir -p /run/shop; cat >/run/shop/docker-compose.yml <<'END'\n{file}END"));
-        eventually(host, "cd /run/shop; docker-compose up -d");
+        eventually(host, &compose(host, "up -d"));
         eventually(b, "docker network inspect shop_default");
     }
     for (host, own, other) in [(a, "front", "back"), (b, "back", "front")] {
         let get = format!("printf \"GET / HTTP/1.0\\r\\n\\r\\n\" | nc -w 5 {other} 80 | tail -n 1");
-        let ask = format!("cd /run/shop; docker-compose exec -T {own} sh -c '{get}'");
+        let ask = compose(host, &format!("exec -T {own} sh -c '{get}'"));
         assert_eq!(host.run(&ask), other);
     }
     for host in [b, a] {
-        host.run("cd /run/shop; docker-compose down");
+        host.run(&compose(host, "down"));
     }
     eventually(a, "! docker network inspect shop_default");
     eventually(b, "! docker network inspect shop_default");

@@ -1,7 +1,5 @@
 //! Podman 4, which runs the CNI plug-in, and a newer one, which runs netavark's.
 
-use std::path::Path;
-
 use crate::beside_docker::RESOLVER;
 use crate::swarm::eventually;
 use support::engines::{self, Host, Underlay};
@@ -73,8 +71,7 @@ pub(crate) fn can_run() -> Result<(), String> {
 /// Whether this machine has the newer Podman.
 pub(crate) fn can_run_newer() -> Result<(), String> {
     can_run()?;
-    let is_there = Path::new(NEWER).exists().then_some(());
-    is_there.ok_or_else(|| format!("there is no {NEWER}: `tests/install gate` makes it with micromamba"))
+    support::installed(NEWER)
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Networks that are removed and created again, as Compose does after an edit.
 
-use support::engines::{self, Host, Underlay};
+use support::engines::{self, Docker, Host, Underlay};
 use support::wait_until;
 
 use crate::beside_docker::CONTEXT;
@@ -16,7 +16,7 @@ pub(crate) fn advised_command(host: &Host, code: &str, start: &str) -> String {
 #[test]
 fn a_container_has_its_rules_from_its_first_packet_on_a_recreated_network() {
     need!(engines::can_run());
-    let host = &Host::start(&Underlay::new(), 1);
+    let host = &Host::start_with(&Underlay::new(), 1, Docker::Current);
     host.start_vxmesh();
     host.run(&format!("docker {CREATE} jobs"));
     let probe = "ping -c 1 -w 3 192.0.2.254 >/dev/null && echo open || echo closed; exec web";
@@ -46,11 +46,13 @@ fn a_container_has_its_rules_from_its_first_packet_on_a_recreated_network() {
 #[test]
 fn a_restart_of_dockerd_closes_only_the_networks_of_stopped_containers_with_rules() {
     need!(engines::can_run());
-    let host = &Host::start(&Underlay::new(), 1);
+    let host = &Host::start_with(&Underlay::new(), 1, Docker::Current);
     host.start_vxmesh();
     host.run(&format!("docker {CREATE} jobs; docker {CREATE} other; docker {CREATE} shop"));
     host.run("docker run --detach --restart always --name web --network shop busybox web");
-    host.run("docker run --detach --restart always --name agent --network jobs busybox web");
+    // With any driver, Docker 28 starts no container whose first network is gone. So that is not `jobs`.
+    host.run("docker create --restart always --name agent busybox web; docker network disconnect bridge agent");
+    host.run("docker network connect jobs agent; docker start agent");
     eventually(host, "vxmesh policy allow container:agent 192.0.2.99");
 
     host.run("docker stop agent; docker network disconnect --force jobs agent; docker network rm jobs");
@@ -66,7 +68,7 @@ fn a_restart_of_dockerd_closes_only_the_networks_of_stopped_containers_with_rule
 #[test]
 fn an_older_network_does_not_replace_one_with_other_settings() {
     need!(engines::can_run());
-    let host = &Host::start(&Underlay::new(), 1);
+    let host = &Host::start_with(&Underlay::new(), 1, Docker::Current);
     host.start_vxmesh();
     // The network stays in the cluster when Docker removes it, as one of another host does.
     let project = "--label com.docker.compose.project=shop";

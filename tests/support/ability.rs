@@ -8,7 +8,11 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// Reports that the calling test cannot run, in the file where `tests/run` counts skipped tests.
+/// Where `tests/install` puts the programs that are not installed as packages.
+pub(crate) const INSTALLED: &str = "/usr/local/lib/vxmesh-tests";
+
+/// Reports that the calling test cannot run, in the file where `tests/run` counts skipped tests. The gate
+/// fails unless `tests/allowed-skips` has the reason.
 ///
 /// # Panics
 ///
@@ -68,4 +72,10 @@ pub fn tool(name: &str) -> Result<(), String> {
     let path = env::var_os("PATH").unwrap_or_default();
     let found = env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]).any(|dir| dir.join(name).is_file());
     if found { Ok(()) } else { Err(format!("{name} is not installed")) }
+}
+
+/// Returns an error if a file or directory of `tests/install` is missing.
+pub fn installed(path: impl AsRef<Path>) -> Result<(), String> {
+    let path = path.as_ref();
+    if path.exists() { Ok(()) } else { Err(format!("there is no {}: see `tests/install --help`", path.display())) }
 }

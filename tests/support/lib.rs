@@ -53,7 +53,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-pub use ability::{restart_to_ignore_tests, root, skip, tool};
+pub use ability::{installed, restart_to_ignore_tests, root, skip, tool};
 pub use poll::{holds_within, holds_within_no_backoff, wait_until, wait_until_no_backoff};
 
 /// The top of the repository.

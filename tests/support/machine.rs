@@ -39,9 +39,7 @@ echo nameserver $dns > /etc/resolv.conf
 /// Returns an error if no machine can run here.
 pub fn machines() -> Result<(), String> {
     ["qemu-system-x86_64", "busybox", "cc"].into_iter().try_for_each(tool)?;
-    let kernel = Path::new(KERNEL).join("vmlinuz");
-    let missing = || format!("there is no {}: `tests/install gate` puts one there", kernel.display());
-    kernel.exists().then_some(()).ok_or_else(missing)
+    crate::installed(Path::new(KERNEL).join("vmlinuz"))
 }
 
 /// The kernel and the files of a machine.

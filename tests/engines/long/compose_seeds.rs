@@ -12,14 +12,12 @@ use std::ops::Range;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
 use serde_json::{Value, json};
-use support::engines::{self, COMPOSE, Host, Underlay};
+use support::engines::{self, COMPOSE, COMPOSE_1, Host, Underlay};
 use support::wait_until;
 
 use super::compose_edits::two_hosts;
 use crate::swarm::eventually;
 
-/// Debian 12's. It never recreates a network, and connects a container's further networks before its start.
-const COMPOSE_1: &str = "docker-compose";
 /// The service of each host. Both are on all networks.
 const SERVICES: [&str; 2] = ["app", "db"];
 

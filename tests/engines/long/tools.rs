@@ -1,7 +1,5 @@
 //! Real tools that read services' ports at Docker's socket.
 
-use std::path::Path;
-
 use crate::beside_docker::{CONTEXT, SOCKET_MOUNT};
 use crate::swarm;
 use support::engines::{self, Host, Underlay};
@@ -21,8 +19,7 @@ scrape_configs:
 #[test]
 #[ignore = "tests/long runs it"]
 fn traefik_and_prometheus_find_ports_before_and_after_a_crash() {
-    let missing = [TRAEFIK, PROMETHEUS].into_iter().find(|program| !Path::new(program).exists());
-    need!(engines::can_run().and_then(|()| missing.map_or(Ok(()), |path| Err(format!("no {path}")))));
+    need!(engines::can_run().and_then(|()| [TRAEFIK, PROMETHEUS].into_iter().try_for_each(support::installed)));
     let underlay = Underlay::new();
     let hosts: [Host; 1] = swarm::installed(&underlay);
     swarm::form(&hosts);

@@ -1,6 +1,6 @@
 //! docs/engines/compose.md.
 
-use support::engines::{self, COMPOSE, Host, Underlay};
+use support::engines::{self, COMPOSE, Docker, Host, Underlay};
 
 use super::Reader;
 use super::docker::serves;
@@ -17,7 +17,7 @@ docker commit --change 'CMD ["web", "6379"]' $(docker create busybox) redis
 
 /// Follows the page until it has created the service. `add_nginx` makes that image.
 fn hosts_with_service(page: &mut Reader, underlay: &Underlay, add_nginx: fn(&Host)) -> [Host; 2] {
-    let hosts = [1, 2].map(|number| Host::start(underlay, number));
+    let hosts = [1, 2].map(|number| Host::start_with(underlay, number, Docker::Current));
     for host in &hosts {
         add_nginx(host);
         host.run(IMAGES);

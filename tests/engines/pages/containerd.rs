@@ -1,7 +1,5 @@
 //! docs/engines/cni.md, with containerd and with Nomad.
 
-use std::path::Path;
-
 use super::{Reader, hosts};
 use crate::containerd::CONTAINERD;
 use support::engines::{self, Host, Underlay};
@@ -75,11 +73,7 @@ fn containerd_follows_the_page() {
 
 #[test]
 fn nomad_follows_the_page() {
-    let nomad = || match Path::new(NOMAD).exists() {
-        true => Ok(()),
-        false => Err(format!("there is no {NOMAD}: `tests/install gate` gets it with micromamba")),
-    };
-    need!(engines::can_run().and_then(|()| nomad()));
+    need!(engines::can_run().and_then(|()| support::installed(NOMAD)));
     let underlay = Underlay::new();
     let host = Host::without_engine(&underlay, 1);
     host.start_daemon("");

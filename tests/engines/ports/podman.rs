@@ -1,7 +1,5 @@
 //! Podman's containers on several networks, with netavark and with CNI.
 
-use std::path::Path;
-
 use super::{answers, is_on_loopback};
 use crate::podman::{can_run_newer, prepare, prepare_newer};
 use crate::swarm::eventually;
@@ -30,8 +28,7 @@ fn inside(container: &str) -> String {
 
 #[test]
 fn ports_and_names_work_beside_other_networks() {
-    let aardvark = Path::new(AARDVARK).exists().then_some(()).ok_or(format!("there is no {AARDVARK}"));
-    need!(can_run_newer().and(aardvark).and(support::tool("dig")));
+    need!(can_run_newer().and(support::installed(AARDVARK)).and(support::tool("dig")));
     let underlay = Underlay::new();
     let [netavark, cni] = &Host::cluster(&underlay);
     netavark.run(&format!("mkdir -p /usr/local/libexec/podman; ln -s {AARDVARK} /usr/local/libexec/podman/"));

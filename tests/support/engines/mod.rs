@@ -5,6 +5,8 @@
 //! their default paths, as on a real host. The kernel removes a host when its first process ends.
 //! The first process reads from a pipe of the test, and a killed test closes the pipe.
 
+mod docker;
+
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -19,11 +21,10 @@ use vxmesh::api::ProblemDetails;
 use crate::host::binary;
 use crate::{ability, daemons, poll, problems, wait_until};
 
+pub use docker::{COMPOSE, COMPOSE_1, Docker, has_compose, has_current_docker, has_second_docker};
+
 /// Longer than anything that dockerd does at its start, on a busy machine.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Where `tests/install` puts Compose 5.
-pub const COMPOSE: &str = "/usr/local/lib/vxmesh-tests/compose/bin/docker-compose";
 
 /// Creates the directories that survive a reboot.
 const DISK: &str = r#"
@@ -123,16 +124,6 @@ pub fn can_run() -> Result<(), String> {
     tools.into_iter().try_for_each(ability::tool)
 }
 
-pub fn has_compose() -> Result<(), String> {
-    Path::new(COMPOSE).exists().then_some(()).ok_or_else(|| format!("no {COMPOSE}"))
-}
-
-/// Whether the second host has a later Docker than this machine's own.
-pub fn has_second_docker() -> Result<(), String> {
-    let is_there = later_docker(2).is_some_and(|directory| directory.exists());
-    is_there.then_some(()).ok_or_else(|| "it needs `tests/install long`, and VXMESH_SECOND_DOCKER=trixie".to_owned())
-}
-
 /// The network between the hosts: a bridge in a namespace of its own, with the address
 /// 192.0.2.254. Programs there are clients from outside.
 ///
@@ -178,12 +169,20 @@ pub struct Host {
     underlay: Underlay,
     /// The parent of the containers' cgroups. Cgroups outlive namespaces, so `drop` removes them.
     cgroup: String,
+    /// The directory with this host's Docker, unless that is this machine's own.
+    later_docker: Option<PathBuf>,
 }
 
 impl Host {
-    /// Starts `host-NUMBER` with the address 192.0.2.NUMBER, dockerd and the image `busybox`.
+    /// Starts `host-NUMBER` with the address 192.0.2.NUMBER, [`Docker::Oldest`] and the image `busybox`.
     pub fn start(underlay: &Underlay, number: u8) -> Host {
-        let host = Host::without_engine(underlay, number);
+        Host::start_with(underlay, number, Docker::Oldest)
+    }
+
+    /// As [`Host::start`], with this Docker.
+    pub fn start_with(underlay: &Underlay, number: u8, docker: Docker) -> Host {
+        let mut host = Host::without_engine(underlay, number);
+        host.later_docker = docker.directory(number);
         host.choose_docker();
         host.start_docker();
         host.run("tar -c -C /run/image . | docker import --change 'CMD [\"sh\"]' - busybox");
@@ -200,7 +199,8 @@ impl Host {
         disk.args(["--mount", "bash", "-c", DISK]).env("CGROUP", &cgroup);
         let disk = Holder::start(&mut disk);
         let holder = boot(&disk, number);
-        let host = Host { number, disk, holder, underlay: underlay.clone(), cgroup };
+        let later_docker = Docker::Oldest.directory(number);
+        let host = Host { number, disk, holder, underlay: underlay.clone(), cgroup, later_docker };
         host.connect();
         host.run(IMAGE);
         host
@@ -254,14 +254,32 @@ impl Host {
 
     /// Puts this host's version of Docker first in the path.
     pub fn choose_docker(&self) {
-        if let Some(directory) = later_docker(self.number).filter(|directory| directory.exists()) {
+        if let Some(directory) = &self.later_docker {
             self.run(&format!("ln -s {}/usr/*bin/docker* /run/bin/", directory.display()));
         }
     }
 
+    /// The directory of [`Docker::Current`], if this host has that.
+    pub fn current_docker(&self) -> Option<&Path> {
+        self.later_docker.as_deref().filter(|directory| docker::is_current(directory))
+    }
+
+    /// The Compose that goes with this host's Docker.
+    pub fn compose(&self) -> &'static str {
+        if self.current_docker().is_some() && has_compose().is_ok() { COMPOSE } else { COMPOSE_1 }
+    }
+
     /// Starts dockerd, and waits until it answers.
     pub fn start_docker(&self) {
-        self.run("setsid dockerd >>/var/log/dockerd.log 2>&1 &");
+        let dockerd = match self.current_docker() {
+            // It gets its own containerd. That is not in /run/bin, where tests of containerd would find it.
+            Some(directory) => {
+                let path = format!("/run/bin:{}/usr/bin:${{PATH#/run/bin:}}", directory.display());
+                format!("env PATH={path} dockerd --feature containerd-snapshotter=true")
+            }
+            None => "dockerd".to_owned(),
+        };
+        self.run(&format!("setsid {dockerd} >>/var/log/dockerd.log 2>&1 &"));
         wait_until("dockerd answers", || self.try_run("docker version").status.success());
     }
 
@@ -401,14 +419,6 @@ impl Drop for Host {
         self.disk.end();
         self.remove_cgroups();
     }
-}
-
-/// Where `tests/install` puts a later Docker for a host. `VXMESH_DOCKER_FROM` names its Debian release for all hosts,
-/// and `VXMESH_SECOND_DOCKER` for the second one. The others have this machine's own.
-fn later_docker(number: u8) -> Option<PathBuf> {
-    let second = || std::env::var("VXMESH_SECOND_DOCKER").ok().filter(|_| number == 2);
-    let release = std::env::var("VXMESH_DOCKER_FROM").ok().or_else(second)?;
-    Some(format!("/usr/local/lib/vxmesh-tests/dockerd-{release}").into())
 }
 
 /// Starts a host's first process.

@@ -101,7 +101,7 @@ host_traits! {
 pub fn can_run() -> Result<(), String> {
     root()?;
     if !Path::new("/dev/loop-control").exists() {
-        return Err("there are no loop devices: `modprobe loop`".into());
+        return Err("the kernel has no loop devices: `modprobe loop`".into());
     }
     ["cc", "ethtool", "mkfs.ext4", "nft", "nsenter", "setpriv", "sysctl", "unshare"].into_iter().try_for_each(tool)
 }
