@@ -13,6 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
+        # Not `machine`: without KVM, its VM needs a core to itself, and a shared runner guarantees neither.
         parts: [tests, docker, costs, checked, simulator, kernels packages benchmarks rustdoc, fuzz]
     runs-on: ubuntu-24.04
     timeout-minutes: 180

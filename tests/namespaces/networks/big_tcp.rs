@@ -19,7 +19,7 @@ pub(crate) fn has_big_tcp() -> Result<(), String> {
     root()?;
     let kernel = nix::sys::utsname::uname().unwrap();
     let major = kernel.release().to_str().unwrap().split('.').next().unwrap().parse::<u32>();
-    (major.unwrap() >= 7).then_some(()).ok_or("BIG TCP in both families needs Linux 7.0".into())
+    (major.unwrap() >= 7).then_some(()).ok_or("this kernel lacks the BIG TCP of Linux 7.0".into())
 }
 
 /// Runs checked transfers to new containers on the second host, until this counter rises there. Returns the last

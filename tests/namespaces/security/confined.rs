@@ -344,7 +344,7 @@ fn a_service_manager_at_an_abstract_address_hears_a_confined_daemon() {
 fn has_landlock_scopes() -> Result<(), String> {
     // SAFETY: with the flag LANDLOCK_CREATE_RULESET_VERSION, the call reads no memory.
     let abi = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, 0usize, 0usize, 1usize) };
-    if abi >= 6 { Ok(()) } else { Err("Landlock has no scopes before Linux 6.12".to_owned()) }
+    if abi >= 6 { Ok(()) } else { Err("this kernel lacks the Landlock scopes of Linux 6.12".to_owned()) }
 }
 
 /// A copy of the program that any user can run, wherever the build directory is.
