@@ -363,6 +363,20 @@ fn files_under_cfg_test_are_known() {
     assert!(!source.test_modules().contains("a"));
 }
 
+/// The gate builds the unit tests only with the feature `testing`, and a plain `cargo test` must compile too.
+#[test]
+fn no_unit_test_of_another_crate_needs_the_data_paths_feature_testing() {
+    const BEHIND_FEATURE: [&str; 3] = ["wire::testing", "balance::testing", "EndpointPolicy::of("];
+    let (data_path, others): (Vec<_>, Vec<_>) =
+        all_sources().into_iter().partition(|(file, _)| file.starts_with("src/datapath/"));
+
+    let gates = data_path.iter().flat_map(|(_, text)| text.matches(r#"#[cfg(any(test, feature = "testing"))]"#));
+    assert_eq!(gates.count(), BEHIND_FEATURE.len(), "list each item behind the feature");
+    for (file, text) in others {
+        assert!(!BEHIND_FEATURE.iter().any(|item| text.contains(item)), "{file} uses one of {BEHIND_FEATURE:?}");
+    }
+}
+
 /// Cargo finds no test program by itself here.
 #[test]
 fn each_test_program_is_in_a_manifest() {

@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Fills the current directory with a site for each name, and a certificate for all of them: a Python package, a Debian
 # archive, a Git repository and an npm package. The arguments are the names of the manual's recipes, in their order.
 set -eu
