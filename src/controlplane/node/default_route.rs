@@ -1,6 +1,8 @@
 //! Chooses which network carries a container's default route. A container on several networks has an endpoint on
 //! each, and only one of them has the default route.
 
+use std::net::IpAddr;
+
 use super::{NodeState, Sandbox};
 use crate::cluster::entry::EntryKey;
 use crate::tables::{EndpointRecord, Id};
@@ -8,8 +10,17 @@ use crate::tables::{EndpointRecord, Id};
 impl NodeState {
     /// Whether a new endpoint gets its container's default route. The container's first endpoint on a
     /// network that is not internal gets it.
+    ///
+    /// Docker chooses by itself, and tells its choice later, by [`NodeState::open_gateway`]. Beside Docker's bridge it
+    /// chooses none of our endpoints, and the daemon adds the default route for IPv6.
     pub(super) fn gets_default_route(&self, endpoint: &EndpointRecord) -> bool {
-        self.has_egress(endpoint) && self.siblings(&endpoint.id).all(|e| !e.default_route)
+        if !self.has_egress(endpoint) {
+            return false;
+        }
+        match self.attachments.get(&endpoint.id).filter(|attachment| attachment.engine) {
+            Some(of_docker) => of_docker.engine_bridge && endpoint.addresses.iter().any(IpAddr::is_ipv6),
+            None => self.siblings(&endpoint.id).all(|e| !e.default_route),
+        }
     }
 
     /// The endpoint that inherits the default route when `gone` is detached: the oldest. An engine that configures

@@ -259,6 +259,25 @@ fn the_oldest_endpoint_inherits_the_default_route() {
 }
 
 #[test]
+fn only_dockers_calls_give_its_endpoints_the_default_route() {
+    let mut host = start(1, Vec::new());
+    let networks = ["a", "b"].map(|n| create(&mut host, n, &format!("10.{}.0.0/24", n.as_bytes()[0])));
+    let ids = [1, 2].map(|n| {
+        let endpoint = begin(&mut host, &networks[usize::from(n) - 1], n);
+        host.complete_attach(NOW, endpoint.clone(), Default::default(), |made| made.engine = true).unwrap();
+        endpoint.id
+    });
+    let marks = |host: &mut NodeState| {
+        host.update_tables(NOW);
+        ids.map(|id| host.tables.get_endpoint(&id).unwrap().default_route)
+    };
+    assert_eq!(marks(&mut host), [false, false]);
+
+    host.open_gateway(NOW, &ids[1], Vec::new()).unwrap();
+    assert_eq!(marks(&mut host), [false, true]);
+}
+
+#[test]
 fn an_endpoint_without_an_interface_waits_for_its_container() {
     let mut host = start(1, Vec::new());
     let network = create(&mut host, "web", "10.1.0.0/24");

@@ -33,9 +33,8 @@ pub use self::gateway::HostPortRequest;
 use crate::api;
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::{ProblemSource, codes};
-use crate::daemon::shared::state::DaemonState;
 use crate::host::error::Error;
-use crate::host::net::netlink::{InterfaceSetup, KernelRoute, Netlink};
+use crate::host::net::netlink::{InterfaceSetup, Netlink};
 use crate::host::sandbox::interface::{OpenedTap, one_per_family, open_tap, own_link};
 use crate::host::sandbox::netns::{self, Namespace};
 use crate::host::storage::store::{ENGINE_NETWORK_SETTINGS, ENGINE_NETWORKS};
@@ -358,7 +357,7 @@ impl Control {
 
     /// Completes the attach of endpoint `id` for a container engine such as Docker, which moves the interface into the
     /// container and configures it by itself. Waits for that, sets up DNS and routes in the container, and records the
-    /// interface's final name and which endpoint has the default route. Blocks; a timeout is no error.
+    /// interface's final name. Blocks; a timeout is no error.
     pub fn note_interface(&self, id: &Id) -> Result<(), Error> {
         let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
         let until = Instant::now() + ENGINE_SETUP_TIMEOUT;
@@ -371,7 +370,7 @@ impl Control {
         self.record_namespace(id, namespace.id());
 
         match self.set_up_dns_and_routes(&namespace, &endpoint, &attachment, until)? {
-            Some(interface) => self.store_interface(id, namespace.id(), &interface),
+            Some(ifname) => self.store_interface(id, ifname),
             None => Ok(()),
         }
     }
@@ -387,14 +386,14 @@ impl Control {
     }
 
     /// Sets up DNS in a container's `namespace`, waits until the engine has configured the interface there, and then
-    /// syncs the routes. Returns the engine's configuration, or `None` on timeout.
+    /// syncs the routes. Returns the interface's final name, or `None` on timeout.
     fn set_up_dns_and_routes(
         &self,
         namespace: &Namespace,
         endpoint: &EndpointRecord,
         attachment: &Attachment,
         until: Instant,
-    ) -> Result<Option<ConfiguredInterface>, Error> {
+    ) -> Result<Option<String>, Error> {
         let identity = namespace.id();
         let has_egress = self.lock().node.has_egress(endpoint);
 
@@ -433,21 +432,13 @@ impl Control {
         netns::of(attachment).ok().flatten().filter(|namespace| namespace.id() != self.own.id())
     }
 
-    /// Stores the engine's configuration of an interface, and which of the sandbox's endpoints have a default route.
-    fn store_interface(&self, id: &Id, identity: NamespaceId, interface: &ConfiguredInterface) -> Result<(), Error> {
+    /// Stores the name that the engine has given an interface.
+    fn store_interface(&self, id: &Id, ifname: String) -> Result<(), Error> {
         self.change(|state| {
-            state.node.change_attachment(id, |attachment| attachment.ifname.clone_from(&interface.ifname));
+            state.node.change_attachment(id, |attachment| attachment.ifname = ifname);
             // Only now is it known whether `vxmesh attach` has given the same container an interface.
             if let Some(endpoint) = state.endpoint_here(id).cloned() {
                 state.node.derive_endpoint(self.now(), &endpoint, Default::default())?;
-            }
-
-            for sibling in of_sandbox(state, identity) {
-                let default_route = interface.default_route_macs.contains(&sibling.mac);
-                if default_route != sibling.default_route {
-                    let changed = EndpointRecord { default_route, ..sibling };
-                    state.node.publish_endpoint(self.now(), &changed);
-                }
             }
             Ok(())
         })
@@ -502,45 +493,26 @@ impl Control {
     }
 }
 
-fn of_sandbox(state: &DaemonState, identity: NamespaceId) -> Vec<EndpointRecord> {
-    let same = state.node.attachments.iter().filter(|(_, attachment)| attachment.namespace == identity);
-    same.filter_map(|(id, _)| state.node.tables.get_endpoint(id).cloned()).collect()
-}
-
-/// What the engine has made of an interface in its container.
-struct ConfiguredInterface {
-    ifname: String,
-    /// The MACs of all the container's interfaces that have a default route.
-    default_route_macs: Vec<Mac>,
-}
-
 /// Waits for the engine to configure a container's interface: polls until it is up and, if the endpoint `has_egress`, a
-/// default route exists. Returns its final name, and the MACs of the container's interfaces with a default route.
-/// `None` on timeout. Call this in the container's namespace.
+/// default route exists. Returns its final name, or `None` on timeout. Call this in the container's namespace.
 fn await_configuration(
     attachment: &Attachment,
     endpoint: &EndpointRecord,
     has_egress: bool,
-) -> Result<Option<ConfiguredInterface>, Error> {
+) -> Result<Option<String>, Error> {
     let netlink = Netlink::open()?;
     let until = Instant::now() + ENGINE_SETUP_TIMEOUT;
     loop {
         let link = own_link(&netlink, attachment, endpoint)?;
-        let mut default_routes: Vec<KernelRoute> = netlink.routes()?;
-        default_routes.retain(|route| route.destination.prefix_len() == 0);
+        let has_default_route = netlink.routes()?.iter().any(|route| route.destination.prefix_len() == 0);
 
         if let Some(link) = link
             && link.up
-            && (!has_egress || !default_routes.is_empty())
+            && (!has_egress || has_default_route)
         {
             // Set `noqueue`. The TAP's own ring holds the frames, so a qdisc would only cost memory and CPU time.
             netlink.without_qdisc(&link);
-            let links = netlink.links()?;
-            let default_route_macs = default_routes
-                .iter()
-                .filter_map(|route| links.iter().find(|link| Some(link.index) == route.index)?.mac)
-                .collect();
-            return Ok(Some(ConfiguredInterface { ifname: link.name, default_route_macs }));
+            return Ok(Some(link.name));
         }
 
         if Instant::now() > until {

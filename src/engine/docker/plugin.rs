@@ -168,7 +168,12 @@ impl DockerDriver {
     }
 
     fn close_gateway(&self, endpoint: &messages::DriverEndpointRequest) -> Result<(), Error> {
-        self.control.close_gateway(&ids::endpoint(&endpoint.id))
+        let id = ids::endpoint(&endpoint.id);
+        // Beside the bridge, the default route for IPv6 is the daemon's, and stays.
+        if !self.control.has_engine_bridge(&id) {
+            self.control.close_gateway(&id)?;
+        }
+        Ok(())
     }
 
     /// Join: creates an endpoint's interface, and tells dockerd its name, gateways and routes.
