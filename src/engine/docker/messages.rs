@@ -108,7 +108,7 @@ pub(super) struct DriverEndpointInterface {
     address: String,
     #[serde(rename = "AddressIPv6")]
     address_ipv6: String,
-    mac_address: String,
+    pub(super) mac_address: String,
     /// Addresses that the endpoint may use besides its own, from the endpoint's options.
     #[serde(skip)]
     pub(super) allowed: Vec<IpNet>,
@@ -230,14 +230,9 @@ impl DriverEndpointInterface {
         given.iter().filter_map(|net| Some(net.parse::<IpNet>().ok()?.addr())).collect()
     }
 
-    /// The MAC that the user chose.
-    pub(super) fn chosen_mac(&self) -> Option<Mac> {
-        self.mac_address.parse().ok()
-    }
-
-    /// The chosen MAC, or else the one that is made from the first address.
+    /// The MAC that the user chose, or that CreateEndpoint has derived.
     pub(super) fn mac(&self) -> Option<Mac> {
-        self.chosen_mac().or_else(|| self.addresses().first().copied().map(Mac::for_ip))
+        self.mac_address.parse().ok()
     }
 }
 

@@ -15,6 +15,7 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 use vxmesh_controlplane::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal};
 use vxmesh_datapath::core::limits::abridge::abridge;
+use vxmesh_datapath::wire::mac::Mac;
 
 use super::messages::{self, read};
 use super::paths::root_of_dockerd;
@@ -139,17 +140,33 @@ impl DockerDriver {
         let mut interface = endpoint.interface.clone().unwrap_or_default();
         interface.allowed = endpoint.allowed().map_err(Error::invalid)?;
         interface.settings = endpoint.settings().map_err(Error::invalid)?;
-        let given = interface.chosen_mac().is_some();
-        let mac = interface.mac();
+        let mut reply = json!({ "Interface": {} });
+        if interface.mac().is_none()
+            && let Some(mac) = self.derive_mac(endpoint, &interface.addresses())
+        {
+            interface.mac_address = mac.to_string();
+            reply["Interface"]["MacAddress"] = json!(interface.mac_address);
+        }
+
         let mut known = self.known();
         if known.created.len() >= MAX_UNJOINED_ENDPOINTS {
             known.created.pop_first();
         }
         known.created.insert(endpoint.id.clone(), interface);
-        Ok(match mac {
-            Some(mac) if !given => json!({ "Interface": { "MacAddress": mac.to_string() } }),
-            _ => json!({ "Interface": {} }),
-        })
+        Ok(reply)
+    }
+
+    /// A free MAC for a new endpoint. The one that goes with its address can be taken: an updater such as Watchtower
+    /// copies a container's MAC, and the copy may get another address.
+    fn derive_mac(&self, endpoint: &messages::DriverEndpointRequest, addresses: &[IpAddr]) -> Option<Mac> {
+        let usual = Mac::for_ip(*addresses.first()?);
+        // Join reports an unknown network.
+        let Some(network) = self.find_network(&endpoint.network).and_then(|id| self.control.known_network(&id)) else {
+            return Some(usual);
+        };
+        let unjoined: Vec<Mac> = self.known().created.values().filter_map(|interface| interface.mac()).collect();
+        let id = ids::endpoint(&endpoint.id);
+        Some(self.control.read_node(|node, _| node.tables.derived_mac(&network, addresses, &id, &unjoined)))
     }
 
     /// Whether Docker's own bridge can provide egress and published ports. Never in a swarm: replies to a service's

@@ -43,7 +43,7 @@ impl Tables {
         addresses.order_by_key(|ip| ip.is_ipv6());
         let mac = match new.mac {
             Some(mac) => self.check_mac(net, mac)?,
-            None => self.derived_mac(net, &addresses, &id),
+            None => self.derived_mac(net, &addresses, &id, &[]),
         };
 
         let endpoint = EndpointRecord {
@@ -227,16 +227,16 @@ impl Tables {
         Some(format!("endpoint {}", holder.name))
     }
 
-    /// Returns Docker's MAC for the first address. If another endpoint has this MAC, four bytes of
-    /// the id replace the address.
-    fn derived_mac(&self, net: &NetworkRecord, addresses: &[IpAddr], id: &Id) -> Mac {
+    /// Returns Docker's MAC for the first address. If another endpoint has this MAC, or it is `reserved` for one, four
+    /// bytes of the id replace the address.
+    pub fn derived_mac(&self, net: &NetworkRecord, addresses: &[IpAddr], id: &Id, reserved: &[Mac]) -> Mac {
         let digits = id.to_string();
         let from_id = (0..=56).filter_map(|start| {
             let word = u32::from_str_radix(digits.get(start..start + 8)?, 16).ok()?;
             Some(Mac::for_ip(IpAddr::from(word.to_be_bytes())))
         });
         let mut candidates = addresses.first().map(|ip| Mac::for_ip(*ip)).into_iter().chain(from_id);
-        let free = candidates.find(|mac| self.mac_holder(net, *mac).is_none());
+        let free = candidates.find(|mac| !reserved.contains(mac) && self.mac_holder(net, *mac).is_none());
         free.unwrap_or(Mac([0x02, 0x42, 0, 0, 0, 2]))
     }
 

@@ -318,6 +318,25 @@ async fn a_difference_that_only_dockerds_list_shows_starts_no_container() {
 }
 
 #[tokio::test]
+async fn a_derived_mac_is_not_that_of_an_endpoint_that_is_about_to_join() {
+    with_host(|host| {
+        host.create_network("blog", "10.202.0.0/24", &json!({})).unwrap();
+        let create = |id: &str, interface: Value| {
+            let endpoint = json!({ "NetworkID": NEW, "EndpointID": id, "Interface": interface });
+            host.call("NetworkDriver.CreateEndpoint", &endpoint).unwrap()["Interface"]["MacAddress"].take()
+        };
+        let of_third_address = "02:42:0a:ca:00:03";
+        assert!(create("copy", json!({ "Address": "10.202.0.2/24", "MacAddress": of_third_address })).is_null());
+
+        let derived = create("next", json!({ "Address": "10.202.0.3/24" }));
+
+        assert!(derived.is_string() && derived != of_third_address, "{derived}");
+        assert_eq!(create("last", json!({ "Address": "10.202.0.4/24" })), "02:42:0a:ca:00:04");
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_labelled_container_counts_for_the_networks_that_it_has_at_join() {
     with_host(|host| {
         let pool = host.create_network("front", AUTOMATIC, &json!({})).unwrap();
