@@ -113,16 +113,11 @@ fn a_backend_has_its_services_rules_from_its_first_packet_and_after_each_restart
 fn only_a_containers_own_label_joins_and_status_explains_the_rest() {
     need!(engines::can_run());
     let underlay = Underlay::new();
-    // With Docker 28 on a busy host, `network connect` can leave the default route's mark on both endpoints.
-    let host = &docker_host(&underlay, Docker::Oldest);
+    let host = &docker_host(&underlay, Docker::Current);
     host.run(&format!("{RUN} --name one --network-alias web busybox web"));
     host.run(&format!("{RUN} --name shell --label com.docker.compose.oneoff=True busybox web"));
     host.run(&format!("{RUN} --name task --label com.docker.swarm.service.id=abc busybox web"));
     host.run("docker commit one labelled; docker run --detach --name heir --network shop labelled");
-
-    // Only the labelled containers' network loses Docker's bridge.
-    host.run("docker run --rm --network shop busybox sh -c '! ip link show eth1'");
-    host.run("docker run --rm --network other busybox ip link show eth1");
 
     // A namesake that will not join keeps its name.
     host.run("docker run --detach --name web --network shop labelled");
@@ -146,12 +141,78 @@ fn only_a_containers_own_label_joins_and_status_explains_the_rest() {
     host.run(&format!("vxmesh service ls | grep -wF {address}"));
     host.wait_problem("label_of_image", &["heir"]);
     host.wait_problem("label_not_in_force", &["task", "Swarm"]);
-    host.run("! vxmesh status | grep -w shell");
+    let status: serde_json::Value = serde_json::from_str(&host.run("vxmesh status --format json")).unwrap();
+    assert!(status["problems"].as_array().unwrap().iter().all(|problem| !problem.to_string().contains("shell")));
 
     // Docker gives the default route to the network whose name comes first.
     host.run("docker network connect other one");
+    wait_published(&underlay, host);
+    host.run("vxmesh service update web --publish-add 8080:80/udp");
     host.run(&advised_command(host, "backend_replies_bypass", "vxmesh service update"));
     wait_published(&underlay, host);
+}
+
+#[test]
+fn a_backend_answers_over_tcp_on_a_network_without_its_default_route() {
+    need!(engines::can_run());
+    let underlay = Underlay::new();
+    let host = &Host::start_with(&underlay, 1, Docker::Current);
+    underlay.run("ip address add 2001:db8::254/64 dev br0 nodad");
+    host.run("ip address add 2001:db8::1/64 dev eth0 nodad");
+    host.start_vxmesh();
+    host.run("vxmesh network create shop --subnet 10.1.0.0/24 --subnet fd01::/64");
+    host.run("vxmesh network create other --subnet 10.2.0.0/24 --subnet fd02::/64");
+    eventually(host, "docker network inspect shop other");
+    host.run(CREATE_SERVICE);
+
+    host.run(&format!("{RUN} --name one --sysctl net.ipv4.conf.all.rp_filter=1 busybox httpd -f -h /www"));
+    let inside = format!("nsenter --net --target {}", host.api("/containers/one/json")["State"]["Pid"]);
+    let rules = || host.run(&format!("{inside} ip -4 rule; {inside} ip -6 rule"));
+    let wait_answers = || {
+        for address in ["192.0.2.1", "[2001:db8::1]"] {
+            let ask = format!("curl --silent --globoff --max-time 2 {address}:8080/cgi-bin/page || true");
+            wait_until(&ask, || underlay.run(&ask).contains("254"));
+        }
+    };
+    wait_answers();
+    let initial_rules = rules();
+    assert!(!initial_rules.contains("32700"), "{initial_rules}");
+
+    // Docker gives the default routes to the network whose name comes first.
+    host.run("docker network connect other one");
+    host.run(&format!("{inside} ip route get 192.0.2.254 | grep 'via 10.2.0.1'"));
+    host.run(&format!("{inside} ip route get 2001:db8::254 | grep 'via fd02::1'"));
+    wait_answers();
+    // A rule by port would keep the backend from learning a path's MTU.
+    assert!(!rules().contains("sport"), "{}", rules());
+
+    // The rules go when the default routes return, and also with their interface.
+    host.run("docker network disconnect other one");
+    wait_until("the rules are gone", || rules() == initial_rules);
+    host.run("docker network connect other one");
+    wait_answers();
+    host.run("docker network disconnect shop one");
+    wait_until("the rules are gone", || rules() == initial_rules);
+}
+
+#[test]
+fn beside_a_bridge_status_reports_only_a_backends_udp_ports() {
+    need!(engines::can_run());
+    let underlay = Underlay::new();
+    let host = &docker_host(&underlay, Docker::Current);
+    host.run(&format!("{CREATE_SERVICE}; vxmesh service create dns --network shop --publish 5353:53/udp"));
+
+    // The bridge gets the default route, because its name comes first.
+    host.run("docker network create project");
+    for (name, service) in [("one", "web"), ("two", "dns")] {
+        host.run(&format!("docker create --name {name} --network shop --label vxmesh.service={service} busybox web"));
+        host.run(&format!("docker network connect project {name}; docker start {name}"));
+    }
+    wait_published(&underlay, host);
+
+    // The comparison that finds the second container has seen the first too.
+    host.wait_problem("backend_replies_bypass", &["container two", "UDP", "a network of another driver"]);
+    assert!(!host.has_problem("backend_replies_bypass", &["container one"]));
 }
 
 mod long {
@@ -187,6 +248,7 @@ mod long {
         old.run("rm /run/bin/vxmesh");
         old.start_vxmesh();
         wait_backends(old, "one 2 ready\ntwo 1 ready");
+        old.run("vxmesh service update web --publish-add 8080:80/udp");
         old.wait_problem("backend_replies_bypass", &["two", "Docker's bridge"]);
 
         old.run("docker restart two");

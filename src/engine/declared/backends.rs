@@ -1,7 +1,7 @@
 //! Why the label `vxmesh.service` does not bring a Docker container all its connections.
 
 use vxmesh_controlplane::node::{Attachment, NodeState};
-use vxmesh_controlplane::tables::{EndpointRecord, SERVICE_LABEL, ServiceRecord};
+use vxmesh_controlplane::tables::{EndpointRecord, Protocol, SERVICE_LABEL, ServiceRecord};
 
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 
@@ -14,7 +14,7 @@ pub(super) fn problem(
     label: &str,
     endpoints: &[LocalEndpoint<'_>],
 ) -> Option<ActiveProblem> {
-    // Advise the network with the default route, since published ports work only there.
+    // Advise the network with the default route, since published UDP ports may work only there.
     let (main, _) = endpoints.iter().min_by_key(|(endpoint, _)| !endpoint.default_route)?;
     let network = &node.tables.network_of(main)?.name;
 
@@ -22,7 +22,7 @@ pub(super) fn problem(
         return Some(codes::label_service_missing(label, network));
     };
     if endpoints.iter().any(|(endpoint, _)| endpoint.service.is_some()) {
-        return lost_replies(node, container, service, endpoints);
+        return lost_udp_replies(node, container, service, endpoints);
     }
 
     let why = match service.is_of_swarm() {
@@ -32,17 +32,24 @@ pub(super) fn problem(
     Some(codes::label_not_in_force(container, format!("{SERVICE_LABEL:?}"), why))
 }
 
-/// A backend sees the real address of a published port's client, and so answers it through its default route.
-fn lost_replies(
+/// The problem of a backend whose default route leads its UDP replies past the service.
+///
+/// A backend sees the real address of a published port's client. Routing rules send its replies back by their source
+/// address, and `reply_routes_missing` reports if they cannot be added. But a UDP server that listens on all addresses
+/// gets its source address from the default route, so no rule matches.
+fn lost_udp_replies(
     node: &NodeState,
     container: &str,
     service: &ServiceRecord,
     endpoints: &[LocalEndpoint<'_>],
 ) -> Option<ActiveProblem> {
-    let problem = |way: &str, remedy: &str| Some(codes::backend_replies_bypass(container, &service.name, way, remedy));
-    let is_published = !service.published.is_empty()
-        && endpoints.iter().any(|(endpoint, _)| endpoint.service.is_some() && node.has_egress(endpoint));
+    let has_udp_port = service.published.iter().any(|port| port.protocol == Protocol::Udp);
+    let is_reachable = endpoints.iter().any(|(endpoint, _)| endpoint.service.is_some() && node.has_egress(endpoint));
+    if !has_udp_port || !is_reachable {
+        return None;
+    }
 
+    let problem = |way: &str, remedy: &str| Some(codes::backend_replies_bypass(container, &service.name, way, remedy));
     match endpoints.iter().find(|(endpoint, attachment)| endpoint.default_route && !attachment.engine_bridge) {
         None if endpoints
             .iter()
@@ -50,7 +57,6 @@ fn lost_replies(
         {
             problem("Docker's bridge", "restart the container")
         }
-        _ if !is_published => None,
         None => problem("a network of another driver", "make that network internal, or disconnect the container"),
         Some((gateway, _)) if gateway.service.is_some() => None,
         Some((gateway, _)) => {

@@ -1,7 +1,7 @@
 use std::time::SystemTime;
 
 use vxmesh_controlplane::node::{Attachment, LabelledBackend};
-use vxmesh_controlplane::tables::{NewEndpoint, NewNetwork, ServiceCreate};
+use vxmesh_controlplane::tables::{NewEndpoint, NewNetwork, Protocol, ServiceCreate};
 use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::policy::{Action, Direction, Subject};
 
@@ -133,10 +133,19 @@ fn a_labelled_backend_is_told_what_keeps_its_clients_away() {
     node.provide_service(NODE_TIME, &shop, &BTreeMap::new()).unwrap();
     assert_eq!(problem(&mut node), "");
 
+    // Without the default route, only UDP fails.
     node.close_gateway(NODE_TIME, &ENDPOINT);
-    assert!(problem(&mut node).contains("a network of another driver"));
-    node.change_attachment(&ENDPOINT, |attachment| attachment.engine_bridge = true);
-    assert!(problem(&mut node).contains("Docker's bridge"));
+    for (engine_bridge, way) in [(false, "a network of another driver"), (true, "Docker's bridge")] {
+        node.change_attachment(&ENDPOINT, |attachment| attachment.engine_bridge = engine_bridge);
+        shop.published[0].protocol = Protocol::Tcp;
+        node.provide_service(NODE_TIME, &shop, &BTreeMap::new()).unwrap();
+        assert_eq!(problem(&mut node), "");
+
+        shop.published[0].protocol = Protocol::Udp;
+        node.provide_service(NODE_TIME, &shop, &BTreeMap::new()).unwrap();
+        let said = problem(&mut node);
+        assert!(said.contains("UDP ports") && said.contains(way), "{said}");
+    }
 }
 
 #[tokio::test]

@@ -10,8 +10,11 @@
 //!
 //! The first kind exists only beside a foreign interface. The kernel stores a path MTU at the route that it finds
 //! without ports, so packets that take a rule by their port may never learn one.
+//!
+//! The second kind is added with an interface that vxmesh configures. Docker configures its own, and moves the default
+//! route between them, so there these rules follow that route.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
@@ -22,7 +25,7 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, Rule
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::routes::{default_route, family};
-use super::{KernelLink, Netlink, errno, reason, refused};
+use super::{KernelLink, KernelRoute, Netlink, errno, reason, refused};
 use crate::host::error::Error;
 
 /// The priority of the first rule for any port. The kernel's rule for the main table has 32766. The rules for published
@@ -128,13 +131,32 @@ impl Netlink {
         unless_exists(self.wait(request.execute()))
     }
 
-    /// Routes packets from these addresses through the gateway, instead of the default route. A kernel without policy
-    /// routing refuses, and the container does without.
+    /// Keeps the rules for any port of an interface that an engine has configured. An address has them while another of
+    /// vxmesh's interfaces has the default route of its family. `addresses` are the interface's, each with its gateway.
+    pub(crate) fn follow_default_route(&self, link: &KernelLink, addresses: &[(IpNet, IpAddr)]) -> Result<(), Error> {
+        let links = self.links()?;
+        let routes = self.routes()?;
+
+        // One family may have lost its address, and the other must still get its rules.
+        let mut result = Ok(());
+        for (address, gateway) in addresses {
+            match default_route_ifindex(&routes, *gateway) {
+                // With the rules, the kernel would store a path MTU in the interface's table, where a UDP socket
+                // without an address does not look.
+                Some(index) if index == link.index => self.delete_source_rules(link, address.addr()),
+                Some(index) if links.iter().any(|other| other.index == index && other.is_ours()) => {
+                    result = result.and(self.add_source_rules(link, *gateway, &[*address]));
+                }
+                // Beside a foreign interface, the rules for ports do. Without a default route, Docker is moving it.
+                _ => {}
+            }
+        }
+        result.map_err(refused(format!("cannot add a route through {}", link.name)))
+    }
+
+    /// As [`Netlink::add_source_rules`]. A kernel without policy routing refuses, and the container does without.
     pub(super) fn route_replies(&self, link: &KernelLink, gateway: IpAddr, addresses: &[IpNet]) {
-        let own = addresses.iter().map(IpNet::addr).filter(|ip| ip.is_ipv6() == gateway.is_ipv6());
-        let added = own.flat_map(|ip| rules(link, ip)).try_for_each(|rule| self.add_rule(rule));
-        let route = self.handle.route().add(default_route(link, gateway, REPLY_TABLE_BASE + link.index));
-        if let Err(e) = added.and_then(|()| self.wait(route.execute())) {
+        if let Err(e) = self.add_source_rules(link, gateway, addresses) {
             let name = &link.name;
             let why = reason(e);
             tracing::info!(
@@ -143,16 +165,56 @@ impl Netlink {
         }
     }
 
-    /// Removes the rules for an interface's addresses. The route goes with the interface.
-    pub fn unroute_answers(&self, link: &KernelLink, addresses: &[IpAddr]) {
-        for rule in addresses.iter().flat_map(|ip| rules(link, *ip)) {
+    /// Routes packets from those of the addresses that have the gateway's family through the gateway, instead of the
+    /// default route.
+    fn add_source_rules(
+        &self,
+        link: &KernelLink,
+        gateway: IpAddr,
+        addresses: &[IpNet],
+    ) -> Result<(), rtnetlink::Error> {
+        let own = addresses.iter().map(IpNet::addr).filter(|ip| ip.is_ipv6() == gateway.is_ipv6());
+        own.flat_map(|ip| rules(link, ip)).try_for_each(|rule| self.add_rule(rule))?;
+
+        let route = default_route(link, gateway, REPLY_TABLE_BASE + link.index);
+        unless_exists(self.wait(self.handle.route().add(route).execute()))
+    }
+
+    fn delete_source_rules(&self, link: &KernelLink, from: IpAddr) {
+        for rule in rules(link, from) {
             // Most interfaces have no rules.
             let _ = self.wait(self.handle.rule().del(rule).execute());
         }
+    }
+
+    /// Removes the rules for an interface's addresses. The route goes with the interface.
+    pub fn unroute_answers(&self, link: &KernelLink, addresses: &[IpAddr]) {
         for ip in addresses {
+            self.delete_source_rules(link, *ip);
             let _ = self.replace_port_rules(REPLY_TABLE_BASE + link.index, *ip, &[]);
         }
     }
+
+    /// Removes the rules of both kinds for addresses that the namespace no longer has. `docker network disconnect`
+    /// leaves them behind. They match no packet, so a failure does no harm.
+    pub(crate) fn delete_stale_reply_rules(&self) {
+        // List the rules first. An attach adds an address before its rules, so it cannot lose them here.
+        let families: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+        let listed = families.map(|family| self.list_rules(family).unwrap_or_default());
+        let Ok(present) = self.addresses() else { return };
+
+        for rule in listed.into_iter().flatten() {
+            if reply_rule_source(&rule).is_some_and(|from| present.iter().all(|address| address.net.addr() != from)) {
+                let _ = self.delete_listed_rule(rule);
+            }
+        }
+    }
+}
+
+/// The interface of the default route that the kernel uses for an address's family.
+fn default_route_ifindex(routes: &[KernelRoute], of_family: IpAddr) -> Option<u32> {
+    let everything = IpNet::new_assert(of_family, 0).trunc();
+    routes.iter().filter(|route| route.destination == everything).min_by_key(|route| route.metric)?.index
 }
 
 fn unless_exists(added: Result<(), rtnetlink::Error>) -> Result<(), rtnetlink::Error> {
@@ -189,11 +251,21 @@ fn is_same_rule(listed: &RuleMessage, wanted: &RuleMessage) -> bool {
 
 /// Whether [`port_rule`] has made a rule, for any interface.
 fn is_port_rule(rule: &RuleMessage) -> bool {
-    let leads_to_reply_table = rule
-        .attributes
-        .iter()
-        .any(|attribute| matches!(attribute, RuleAttribute::Table(REPLY_TABLE_BASE..REPLY_TABLE_END)));
-    leads_to_reply_table && priority_of(rule).is_some_and(|priority| priority < REPLY_RULE_PRIORITY)
+    leads_to_reply_table(rule) && priority_of(rule).is_some_and(|priority| priority < REPLY_RULE_PRIORITY)
+}
+
+fn leads_to_reply_table(rule: &RuleMessage) -> bool {
+    rule.attributes.iter().any(|attribute| matches!(attribute, RuleAttribute::Table(REPLY_TABLE_BASE..REPLY_TABLE_END)))
+}
+
+/// The address for which [`port_rule`] or [`rules`] has made a rule. `None` for the rules of other programs.
+fn reply_rule_source(rule: &RuleMessage) -> Option<IpAddr> {
+    let skips_default_route = rule.attributes.contains(&RuleAttribute::SuppressPrefixLen(0));
+    let is_ours = leads_to_reply_table(rule) || (skips_default_route && priority_of(rule) == Some(REPLY_RULE_PRIORITY));
+    rule.attributes.iter().find_map(|attribute| match attribute {
+        RuleAttribute::Source(from) if is_ours => Some(*from),
+        _ => None,
+    })
 }
 
 fn port_rule(priority: u32, table: u32, from: IpAddr, (protocol, ports): &ReplyPorts) -> RuleMessage {
@@ -219,4 +291,44 @@ fn rules(link: &KernelLink, from: IpAddr) -> [RuleMessage; 2] {
     let mut main = source_rule(REPLY_RULE_PRIORITY, RouteHeader::RT_TABLE_MAIN.into(), from);
     main.attributes.push(RuleAttribute::SuppressPrefixLen(0));
     [main, source_rule(REPLY_RULE_PRIORITY + 1, REPLY_TABLE_BASE + link.index, from)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const V4: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 2));
+    const V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, 2));
+
+    #[test]
+    fn each_family_has_the_default_route_with_the_lowest_metric() {
+        let routes = [("10.1.0.0/24", 1, 0), ("::/0", 2, 2048), ("::/0", 3, 1024), ("0.0.0.0/0", 4, 100)];
+        let routes = routes.map(|(to, index, metric)| {
+            let destination = to.parse().unwrap();
+            KernelRoute { destination, index: Some(index), source: None, metric, mtu: None }
+        });
+
+        assert_eq!(default_route_ifindex(&routes, V4), Some(4));
+        assert_eq!(default_route_ifindex(&routes, V6), Some(3));
+        assert_eq!(default_route_ifindex(&routes[..3], V4), None);
+    }
+
+    #[test]
+    fn the_rules_of_other_programs_are_not_reply_rules() {
+        let skip_default_route = |priority| {
+            let mut rule = source_rule(priority, RouteHeader::RT_TABLE_MAIN.into(), V4);
+            rule.attributes.push(RuleAttribute::SuppressPrefixLen(0));
+            rule
+        };
+
+        for (rule, source) in [
+            (port_rule(100, REPLY_TABLE_BASE + 7, V6, &(Protocol::Tcp, 80..=80)), Some(V6)),
+            (source_rule(REPLY_RULE_PRIORITY + 1, REPLY_TABLE_BASE + 7, V4), Some(V4)),
+            (skip_default_route(REPLY_RULE_PRIORITY), Some(V4)),
+            (skip_default_route(100), None),
+            (source_rule(REPLY_RULE_PRIORITY, 100, V4), None),
+        ] {
+            assert_eq!(reply_rule_source(&rule), source, "{rule:?}");
+        }
+    }
 }

@@ -171,7 +171,7 @@ problems! {
             "containers have the label vxmesh.service={service}, but that service does not exist"
             Do "run `vxmesh service create {service} --network {network:#}`";
         Host backend_replies_bypass[container](service, way, remedy) =>
-            "container {container} cannot answer on the published ports of service {service}"
+            "container {container} cannot answer on the published UDP ports of service {service}"
             Because "its replies leave through {way}"
             Do "{remedy}";
         /// Reported only by versions up to 0.7.
