@@ -13,6 +13,7 @@ use super::components::sandboxes::SandboxVisitor;
 use super::shared::state::DaemonShared;
 use crate::host::config::ciphers::CipherRanking;
 use crate::host::config::user_dirs::UserDirs;
+use crate::host::dns::EngineNames;
 use crate::host::error::Error;
 use crate::host::sandbox::netns_paths::NetnsPaths;
 
@@ -62,6 +63,11 @@ impl Control {
             Ok(())
         })?;
         Ok(control)
+    }
+
+    /// What the resolver knows of the names on Docker's own networks.
+    pub(crate) fn engine_names(&self) -> &EngineNames {
+        &self.dns.service.engine_names
     }
 }
 

@@ -20,6 +20,7 @@
 //! | [`podman`] | Podman 4, by the CNI plug-in |
 //! | [`policy`] | rules, rates and labels that are given through Docker and Podman |
 //! | [`policy_names`] | rules about names beside Docker's resolver |
+//! | [`rival_names`] | a name that is both on a bridge of Docker and on a vxmesh network |
 //! | [`ports`] | published ports and names beside an engine's other networks; Swarm's services |
 //! | [`pages`] | the commands of the pages about engines and virtual machines |
 //! | [`proxy`] | the socket on which `overlay` means vxmesh |
@@ -55,6 +56,7 @@ mod policy_names;
 mod ports;
 mod proxy;
 mod recreated;
+mod rival_names;
 mod run_inside;
 mod swarm;
 mod user;

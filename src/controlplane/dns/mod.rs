@@ -93,6 +93,13 @@ pub fn answer(view: &DnsView, transport: DnsTransport, message: &[u8], seed: u64
     }
 }
 
+/// The name in a valid query for A or AAAA records, as zones have it: in lower case, without the final dot.
+pub fn name_in_address_query(message: &[u8]) -> Option<String> {
+    let request = DnsRequest::read(message)?;
+    let (name, kind) = request.question().ok()?;
+    if matches!(kind, RecordType::A | RecordType::AAAA) { key(name) } else { None }
+}
+
 /// Encodes the response for a name that the cluster owns.
 fn reply(request: &DnsRequest, transport: DnsTransport, found: DnsLookup<'_>, seed: u64) -> Vec<u8> {
     match found {

@@ -199,6 +199,23 @@ impl DnsZone {
         zone
     }
 
+    /// Whether an endpoint or a service has `name`, which is in lower case.
+    pub fn has(&self, name: &str) -> bool {
+        self.find(name).is_some()
+    }
+
+    /// Whether `name`, which is in lower case, is the name or an alias of the service called `service`.
+    pub fn is_name_of_service(&self, name: &str, service: &str) -> bool {
+        let Some(named) = self.names.get(name) else { return false };
+        let Some(own) = self.names.get(&service.to_ascii_lowercase()).filter(|own| own.exclusive) else { return false };
+        // All names of a service share one offer.
+        own.offers.iter().any(|offer| named.offers.iter().any(|other| Arc::ptr_eq(offer, other)))
+    }
+
+    pub fn is_of_swarm(&self) -> bool {
+        self.role != ZoneRole::Own
+    }
+
     fn find(&self, name: &str) -> Option<FoundName<'_>> {
         match (self.names.get(name), self.endpoints.addresses_of(name)) {
             (Some(services), _) if services.exclusive => Some(FoundName { services, endpoints: &[] }),

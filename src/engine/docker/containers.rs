@@ -40,6 +40,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
     let mut job = docker.control.supervisor.runner(EVENTS_JOB);
     loop {
         job.run(async { docker.follow_events().await.or_else(DockerApiError::unless_away) }).await;
+        docker.control.engine_names().clear();
         job.pause().await;
     }
 }
@@ -48,7 +49,11 @@ impl DockerDriver {
     async fn follow_events(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
         // Subscribe before listing, so that a container that starts meanwhile appears in one of the two.
         let mut events = DockerEvents::new(self.api.open(Method::GET, DOCKER_EVENTS_PATH, "", Bytes::new()).await?);
-        self.sync_containers().await?;
+        for ContainerListItem { id } in self.running_containers().await? {
+            self.follow_container(&id).await;
+        }
+        self.control.engine_names().finish_list();
+
         self.changed.notify_one();
         self.host_ports_changed.notify_one();
         self.reconnected.notify_one();
@@ -59,11 +64,22 @@ impl DockerDriver {
     }
 
     /// Describes all running containers.
-    pub(super) async fn sync_containers(&self) -> Result<(), DockerApiError> {
-        for ContainerListItem { id } in self.api.get::<Vec<ContainerListItem>>("/containers/json").await? {
+    pub(super) async fn sync_containers(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
+        for ContainerListItem { id } in self.running_containers().await? {
             self.sync_container(&id).await;
         }
         Ok(())
+    }
+
+    async fn running_containers(&self) -> Result<Vec<ContainerListItem>, DockerApiError> {
+        self.api.get("/containers/json").await
+    }
+
+    /// Tells the cluster and the resolver what dockerd knows of a container. Only for the task that reads the events.
+    async fn follow_container(self: &Arc<DockerDriver>, id: &str) {
+        if let Some(container) = self.sync_container(id).await {
+            self.describe_to_resolver(&container).await;
+        }
     }
 
     /// Handles an event of dockerd: updates the container that it is about, and wakes the tasks that it may concern.
@@ -87,17 +103,23 @@ impl DockerDriver {
                 }
             }
             ("container", action) if matches!(action, "start" | "rename") || action.starts_with("health_status") => {
-                self.sync_container(&id).await;
+                self.follow_container(&id).await;
             }
+            ("container", "die") => self.control.engine_names().forget(&id),
             ("network", "connect") => {
                 if let Some(container) = attributes.get("container") {
-                    self.sync_container(container).await;
+                    self.follow_container(container).await;
                 }
                 self.changed.notify_one();
             }
             // Other events of containers must not reach the last arm, which would poll Swarm.
             ("container", _) => {}
-            ("network", _) => {
+            ("network", action) => {
+                if action == "disconnect"
+                    && let Some(container) = attributes.get("container")
+                {
+                    self.control.engine_names().disconnect(container, &id);
+                }
                 self.changed.notify_one();
                 self.networks_changed.notify_one();
             }
@@ -116,12 +138,10 @@ impl DockerDriver {
         Some(Duration::from_secs(container.config.stop_timeout?.try_into().ok()?))
     }
 
-    /// Tells the cluster what dockerd knows of a container.
-    pub(super) async fn sync_container(&self, id: &str) {
-        let container = match self.container(id).await {
-            Ok(container) => container,
-            Err(e) => return tracing::debug!("cannot inspect container {id:.12}: {e}"),
-        };
+    /// Tells the cluster what dockerd knows of a container, and returns that.
+    pub(super) async fn sync_container(self: &Arc<DockerDriver>, id: &str) -> Option<ContainerInspect> {
+        let inspected = self.container(id).await;
+        let container = inspected.inspect_err(|e| tracing::debug!("cannot inspect container {id:.12}: {e}")).ok()?;
 
         if let Some(pid) = container.process_with_mount(&paths::proxy(self.control.api_socket(), self.api.socket())) {
             self.known().socket_mounters.insert(pid, container.name.trim_start_matches('/').to_owned());
@@ -130,12 +150,13 @@ impl DockerDriver {
         for joined in container.network_settings.networks.values() {
             self.sync_endpoint(&container, joined).await;
         }
+        Some(container)
     }
 
     /// Tells the daemon what Docker knows about one network interface (endpoint) of a container: its DNS names,
     /// service, access to the host, and labels. Does nothing if `joined` is not a network of vxmesh. A failure is
     /// logged, and recorded for `status`.
-    async fn sync_endpoint(&self, container: &ContainerInspect, joined: &DockerEndpointSettings) {
+    async fn sync_endpoint(self: &Arc<DockerDriver>, container: &ContainerInspect, joined: &DockerEndpointSettings) {
         let Some(network) = self.find_network(&joined.network) else { return };
         let endpoint = ids::endpoint(&joined.endpoint);
         let name = container.name.trim_start_matches('/');

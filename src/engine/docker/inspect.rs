@@ -113,6 +113,14 @@ pub(super) struct DockerEndpointSettings {
     pub(super) aliases: Option<Vec<String>>,
     #[serde(rename = "DNSNames")]
     pub(super) names: Option<Vec<String>>,
+    /// Since Docker 28.
+    #[serde(default)]
+    pub(super) gw_priority: i64,
+    /// Empty if the endpoint has no address of that family.
+    #[serde(default, rename = "IPAddress")]
+    pub(super) ipv4: String,
+    #[serde(default, rename = "GlobalIPv6Address")]
+    pub(super) ipv6: String,
 }
 
 pub(super) fn is_one_off(labels: &BTreeMap<String, String>) -> bool {

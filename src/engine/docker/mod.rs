@@ -24,6 +24,7 @@
 //! | `adoption` | binds a network that dockerd creates again to the one that the cluster has kept |
 //! | `network_settings` | whether an older network of the same name can stand in for a new one |
 //! | `containers` | names, aliases and services of this host's containers |
+//! | `network_order` | tells the resolver the order of a container's networks, and its names on Docker's own |
 //! | `events` | reads dockerd's event stream |
 //! | `labelled`, `container_labels` | foresees containers with rules among their labels; applies labels |
 //! | `reported` | the containers whose labels are compared with what is in force |
@@ -59,6 +60,7 @@ mod ipam;
 mod labelled;
 mod messages;
 mod network_list;
+mod network_order;
 mod network_settings;
 mod old_overlays;
 mod options;

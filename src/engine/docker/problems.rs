@@ -137,7 +137,7 @@ impl DockerDriver {
 
     /// Applies labels again that have failed, or have not come since the last call, which has left `paused`. Returns
     /// the problems that remain.
-    async fn retry_labels(&self, paused: &mut BTreeMap<Id, String>) -> Vec<ActiveProblem> {
+    async fn retry_labels(self: &Arc<DockerDriver>, paused: &mut BTreeMap<Id, String>) -> Vec<ActiveProblem> {
         let mut containers = self.containers_with_label_problems();
         // The inspection after a task's only event of health may have failed.
         containers.extend(self.control.unready_tasks());

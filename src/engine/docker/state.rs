@@ -46,6 +46,8 @@ pub(super) struct DockerDriverState {
     pub(super) networks: BTreeMap<String, Id>,
     /// How this host's user has last described the networks whose records do not tell: adopted and unnamed ones.
     pub(super) network_settings: BTreeMap<Id, NetworkSettings>,
+    /// Whether each network of any driver is internal, by Docker's ids, as dockerd has last listed them.
+    pub(super) is_internal: BTreeMap<String, bool>,
     /// Endpoints between CreateEndpoint and Join.
     pub(super) created: BTreeMap<String, DriverEndpointInterface>,
     /// The addresses of endpoints between Leave and ReleaseAddress.

@@ -4,6 +4,8 @@
 //! listens. Our DNAT rules come before Docker's, and redirect to ports of ours: we answer what the cluster knows, and
 //! forward everything else to Docker's resolver. Port 53 itself stays free for a DNS server in the container.
 //!
+//! Docker's resolver also gets the names that an earlier network of the container has: see [`super::engine_names`].
+//!
 //! Under rules about names, Docker's resolver is out of the path: we ask upstream ourselves.
 
 use std::io;
@@ -243,8 +245,9 @@ impl EngineRelay {
 
     /// Decides about a query while [`EngineRelay::is_engine_in_path`].
     fn route(&self, transport: DnsTransport, query: &[u8]) -> EngineRoute {
+        let is_engine_first = || self.service.engine_names.comes_first(self.redirect.identity, query);
         match self.service.propose(&self.client, transport, query) {
-            DnsVerdict::Answer(answer) if is_final(&answer) => {
+            DnsVerdict::Answer(answer) if is_final(&answer) && !is_engine_first() => {
                 self.service.observe(&self.client, &answer, None);
                 EngineRoute::Answer(answer)
             }
@@ -256,9 +259,19 @@ impl EngineRelay {
         }
     }
 
-    /// Decides about a query under rules, or while they come or go.
-    async fn route_under_rules(&self, transport: DnsTransport, query: &[u8]) -> EngineRoute {
+    /// Whether [`EngineRelay::route`] can decide about a query without a wait.
+    fn can_route_at_once(&self, query: &[u8]) -> bool {
+        self.is_engine_in_path() && !self.service.engine_names.is_undecided(self.redirect.identity, query)
+    }
+
+    /// Decides about a query that may have to wait: under rules, while they come or go, or until dockerd has described
+    /// the container.
+    async fn await_route(&self, transport: DnsTransport, query: &[u8]) -> EngineRoute {
         self.service.gates.settle(&self.client).await;
+        if !self.service.gates.confines(&self.client) {
+            self.service.engine_names.settle(self.redirect.identity, query).await;
+        }
+
         while !self.is_engine_in_path() {
             if self.service.gates.confines(&self.client) {
                 let answer = self.service.resolve(&self.client, transport, query).await;
@@ -285,8 +298,8 @@ impl EngineRelay {
     /// At a shutdown, it reads no more queries, and returns once those that it has read are answered.
     async fn serve_udp(&self, clients: &UdpSocket, engine: &UdpSocket) {
         let mut relayed = RelayedQueries::new(clients, engine);
-        // Queries that came while Docker's resolver was out of the path. Each future yields the client and our answer,
-        // or the query for Docker after all if the rules were lifted meanwhile.
+        // Queries that could not be routed at once. Each future yields the client, and our answer or the query for
+        // Docker.
         let mut resolving = FuturesUnordered::new();
         let mut buffer = vec![0; MAX_ENGINE_RESPONSE_SIZE];
         let mut shutdown = self.service.watch_shutdown();
@@ -315,7 +328,7 @@ impl EngineRelay {
                 for _ in 0..DNS_QUERY_BATCH {
                     let Ok((length, client)) = clients.try_recv_from(&mut buffer) else { break };
                     let query = &buffer[..length];
-                    if self.is_engine_in_path() {
+                    if self.can_route_at_once(query) {
                         let route = self.route(LOOPBACK_UDP_TRANSPORT, query);
                         relayed.answer_or_relay(route, client);
                         continue;
@@ -332,10 +345,10 @@ impl EngineRelay {
         }
     }
 
-    /// Decides about a UDP query that came while the engine's resolver was out of the path. It waits for an upstream
-    /// resolver, or for a change of the rules to take effect, after which the engine may get the query after all.
+    /// Decides about a UDP query that cannot be routed at once. It waits for an upstream resolver, for the container's
+    /// description, or for a change of the rules to take effect, after which the engine may get the query after all.
     async fn resolve_datagram(&self, query: Vec<u8>, client: SocketAddr) -> (EngineRoute, SocketAddr) {
-        (self.route_under_rules(LOOPBACK_UDP_TRANSPORT, &query).await, client)
+        (self.await_route(LOOPBACK_UDP_TRANSPORT, &query).await, client)
     }
 
     /// Sends a batch of the engine's answers to the clients that wait for them.
@@ -350,7 +363,7 @@ impl EngineRelay {
     }
 
     async fn answer_over_tcp(&self, query: Vec<u8>) -> Option<Vec<u8>> {
-        match self.route_under_rules(DnsTransport::Tcp, &query).await {
+        match self.await_route(DnsTransport::Tcp, &query).await {
             EngineRoute::Answer(answer) => Some(answer),
             EngineRoute::Engine(query) => {
                 let socket = self.open_socket().await.ok()?;

@@ -6,6 +6,7 @@
 //! | `address` | 127.0.0.11, port 53 |
 //! | `bridge`, `bridge_watch` | DNS in front of the resolvers of Podman's bridges; finds those |
 //! | `engine_resolver` | DNS in front of Docker's own resolver |
+//! | `engine_names` | the names that Docker's resolver answers although the cluster has them |
 //! | `engine_port` | the DNAT rule for that, and the filter that closes Docker's resolver under rules |
 //! | `iptables`, `nftables` | those in each kind of firewall |
 //! | `etc_netns` | /etc/netns/NAME, where `ip netns exec` takes files from |
@@ -32,6 +33,7 @@ mod bridge;
 mod bridge_watch;
 mod client;
 pub(crate) mod container_files;
+mod engine_names;
 mod engine_port;
 mod engine_resolver;
 pub(crate) mod etc_netns;
@@ -65,6 +67,7 @@ use bridge::BridgeResolvers;
 use bridge_watch::BridgeWatch;
 pub(crate) use client::DnsClient;
 pub(crate) use container_files::ResolverFiles;
+pub(crate) use engine_names::{EngineContainer, EngineNames, JoinedNetwork, NameHolder};
 use engine_port::EngineRedirect;
 use engine_resolver::EngineDnsSockets;
 pub(crate) use gateway_files::{GatewayResolvConfs, NetworkGateways};
@@ -225,6 +228,7 @@ impl DnsServer {
 
         self.ports.store(Arc::new(by_port));
         self.service.gates.publish(node);
+        self.service.engine_names.publish(node, &zones);
         self.service.publish(views);
         self.service.set_own_resolvers(own_resolvers(node));
         self.update_pauses(node);

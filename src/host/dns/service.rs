@@ -17,6 +17,7 @@ use vxmesh_datapath::core::Now;
 
 use super::bridge::{BridgeResolvers, is_podman_query};
 use super::client::DnsClient;
+use super::engine_names::EngineNames;
 use super::gates::NameGates;
 use super::query_log::DnsQueryLog;
 use super::upstream;
@@ -28,6 +29,7 @@ pub(crate) struct DnsResponder {
     /// The clients that have upstream resolvers of their own.
     own_resolvers: ArcSwap<BTreeMap<DnsClient, Vec<SocketAddr>>>,
     pub(crate) gates: NameGates,
+    pub(crate) engine_names: EngineNames,
     /// Locked only briefly.
     forwarder: Mutex<DnsForwarder<DnsClient>>,
     /// The resolvers of containers' other networks. Locked only briefly.
@@ -51,6 +53,7 @@ impl Default for DnsResponder {
             views: ArcSwap::default(),
             own_resolvers: ArcSwap::default(),
             gates: NameGates::default(),
+            engine_names: EngineNames::default(),
             forwarder: Mutex::default(),
             bridges: Mutex::default(),
             log: DnsQueryLog::new(),

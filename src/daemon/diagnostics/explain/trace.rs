@@ -72,6 +72,7 @@ impl PathTrace<'_> {
         if self.name().is_some()
             && let Some(address) = addresses.first()
         {
+            rivals::report_beside_docker(&mut self.steps, self.control, &self.source, &self.to.host, *address);
             let node = &self.control.lock().node;
             rivals::report_for_name(&mut self.steps, node, self.control.now(), &self.source, &self.to.host, *address);
         }

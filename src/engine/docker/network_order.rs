@@ -1,0 +1,169 @@
+//! Tells our resolver a container's networks in the order of Docker's resolver, and its names on Docker's own networks.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::Deserialize;
+use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
+
+use super::ids;
+use super::inspect::{ContainerInspect, DockerEndpointSettings};
+use super::state::DockerDriver;
+use crate::host::dns::{EngineContainer, JoinedNetwork};
+
+/// The networks on which Docker resolves no names.
+const PREDEFINED_NETWORKS: [&str; 3] = ["bridge", "host", "none"];
+/// Short, because all events wait meanwhile. A Swarm manager without a quorum takes 20 s to list its networks.
+const NETWORK_LIST_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedNetwork {
+    id: String,
+    #[serde(default)]
+    internal: bool,
+}
+
+impl DockerDriver {
+    /// Describes a container to our resolver. Call this only in the order of dockerd's events: a description that
+    /// overtook the container's exit would keep its names for ever.
+    pub(super) async fn describe_to_resolver(&self, container: &ContainerInspect) {
+        // A container that has exited, or waits for its restart, lists its networks without endpoints.
+        let mut joined: Vec<_> = container.network_settings.networks.iter().collect();
+        joined.retain(|(_, settings)| container.state.running && !settings.endpoint.is_empty());
+
+        let our_count = joined.iter().filter(|(_, settings)| self.find_network(&settings.network).is_some()).count();
+        if 0 < our_count && our_count < joined.len() {
+            let internal = self.internal_networks_of(container).await;
+            joined.order_by_key(|&(name, settings)| rank(name, settings, internal.contains(&settings.network)));
+        }
+
+        let mut networks = Vec::new();
+        for (name, settings) in joined {
+            let is_ours = self.find_network(&settings.network).is_some();
+            networks.push(JoinedNetwork {
+                id: settings.network.clone(),
+                name: name.clone(),
+                endpoint: ids::endpoint(&settings.endpoint),
+                dns_names: if is_ours { Vec::new() } else { dns_names(container, name, settings) },
+            });
+        }
+
+        let service = self.control.read_node(|node, _| {
+            let backend = networks.iter().find_map(|network| node.labelled_backend(&network.endpoint));
+            backend.map(|backend| backend.service.clone())
+        });
+        let name = container.name.trim_start_matches('/').to_owned();
+        self.control.engine_names().describe(EngineContainer { id: container.id.clone(), name, service, networks });
+    }
+
+    /// Docker's ids of a container's internal networks. One that dockerd does not list in time counts as not internal.
+    /// Docker's resolver may then get a name too many, but one that it has.
+    async fn internal_networks_of(&self, container: &ContainerInspect) -> BTreeSet<String> {
+        let are_all_known = container.networks().all(|id| self.known().is_internal.contains_key(id));
+        if !are_all_known {
+            match self.api.with_timeout(NETWORK_LIST_TIMEOUT).get::<Vec<ListedNetwork>>("/networks").await {
+                Ok(listed) => self.known().is_internal = listed.into_iter().map(|it| (it.id, it.internal)).into_map(),
+                Err(e) => tracing::debug!("cannot list Docker's networks: {e}"),
+            }
+        }
+
+        let known = self.known();
+        container.networks().filter(|id| known.is_internal.get(*id) == Some(&true)).map(str::to_owned).into_set()
+    }
+}
+
+/// Sorts a container's networks as libnetwork's `Endpoint.Less` would if all were bridges. That prefers an endpoint
+/// with gateways of both families, and an internal bridge has none.
+fn rank<'a>(network: &'a str, settings: &DockerEndpointSettings, is_internal: bool) -> impl Ord + use<'a> {
+    let is_dual_stack = !is_internal && !settings.ipv4.is_empty() && !settings.ipv6.is_empty();
+    (Reverse(settings.gw_priority), is_internal, Reverse(is_dual_stack), network)
+}
+
+/// The names that Docker's resolver is sure to have for a container on `network`, in lower case.
+fn dns_names(container: &ContainerInspect, network: &str, settings: &DockerEndpointSettings) -> Vec<String> {
+    // Swarm publishes a task's names only while it is healthy.
+    if PREDEFINED_NETWORKS.contains(&network) || container.service().is_some() {
+        return Vec::new();
+    }
+    if let Some(names) = &settings.names {
+        return names.iter().map(|name| name.to_ascii_lowercase()).collect();
+    }
+
+    // Before version 25, Docker lists only aliases. It also resolves the container's name, unless it has made that up.
+    let name = Some(container.name.trim_start_matches('/')).filter(|name| !may_be_generated(name));
+    let aliases = settings.aliases.iter().flatten().map(String::as_str);
+    aliases.chain(name).map(str::to_ascii_lowercase).collect()
+}
+
+/// Whether a container's name has the form of `eager_tesla` or `eager_tesla7`. dockerd does not tell who has chosen it.
+fn may_be_generated(name: &str) -> bool {
+    let is_word = |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_lowercase());
+    let words = name.strip_suffix(|last: char| last.is_ascii_digit()).unwrap_or(name);
+    words.split_once('_').is_some_and(|(adjective, surname)| is_word(adjective) && is_word(surname))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::engine::docker::inspect::SERVICE_ID_LABEL;
+
+    fn settings(mut fields: Value) -> DockerEndpointSettings {
+        fields["NetworkID"] = json!("1");
+        fields["EndpointID"] = json!("2");
+        serde_json::from_value(fields).unwrap()
+    }
+
+    fn container(name: &str, labels: Value) -> ContainerInspect {
+        let inspected = json!({
+            "Id": "3",
+            "Name": format!("/{name}"),
+            "State": { "Running": true },
+            "Config": { "Labels": labels },
+            "NetworkSettings": {},
+        });
+        serde_json::from_value(inspected).unwrap()
+    }
+
+    #[test]
+    fn networks_are_ordered_by_priority_then_egress_then_dual_stack_then_name() {
+        let ipv4 = settings(json!({ "IPAddress": "10.1.0.2" }));
+        let dual_stack = settings(json!({ "IPAddress": "10.1.0.2", "GlobalIPv6Address": "fd00::2" }));
+        let preferred = settings(json!({ "IPAddress": "10.1.0.2", "GwPriority": 1 }));
+        let avoided = settings(json!({ "IPAddress": "10.1.0.2", "GwPriority": -1 }));
+
+        let ranks = [
+            rank("z", &preferred, true),
+            rank("y", &dual_stack, false),
+            rank("X", &ipv4, false),
+            rank("w", &ipv4, false),
+            rank("b", &ipv4, true),
+            rank("c", &dual_stack, true),
+            rank("a", &avoided, false),
+        ];
+        assert!(ranks.is_sorted_by(|earlier, later| earlier < later));
+    }
+
+    #[test]
+    fn only_names_that_dockers_resolver_has_are_listed() {
+        let current = settings(json!({ "Aliases": ["App"], "DNSNames": ["eager_tesla", "App"] }));
+        let old = settings(json!({ "Aliases": ["App"] }));
+
+        for (name, network, settings, expected) in [
+            ("eager_tesla", "cloud", &current, &["eager_tesla", "app"][..]),
+            ("eager_tesla", "cloud", &old, &["app"]),
+            ("eager_tesla7", "cloud", &old, &["app"]),
+            ("cloud_app_1", "cloud", &old, &["app", "cloud_app_1"]),
+            ("DB", "cloud", &old, &["app", "db"]),
+            ("db", "bridge", &old, &[]),
+        ] {
+            assert_eq!(dns_names(&container(name, json!({})), network, settings), expected, "{name} on {network}");
+        }
+
+        let task = container("web.1.x", json!({ SERVICE_ID_LABEL: "4" }));
+        assert!(dns_names(&task, "cloud", &current).is_empty());
+    }
+}

@@ -1,0 +1,436 @@
+//! The names on Docker's own networks, and when they come before the cluster's.
+//!
+//! A Compose project's front container is on the project's bridge, and on a shared network of ours. Both may have an
+//! `app`. Docker's resolver takes the container's networks in a fixed order, and so must we. It cannot simply be asked
+//! first: it sends the names that it lacks upstream. So it gets only the names that dockerd has listed on a network
+//! that comes before all of ours with that name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use vxmesh_controlplane::dns::{DnsZone, name_in_address_query};
+use vxmesh_controlplane::node::{NamespaceId, NodeState};
+use vxmesh_controlplane::tables::Id;
+
+/// How long a query waits for dockerd's description of the containers. musl asks again after 2.5 s.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A running container, as dockerd describes it.
+#[derive(Clone, Debug)]
+pub(crate) struct EngineContainer {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    /// The name of the service of which it is a backend.
+    pub(crate) service: Option<String>,
+    /// In the order of Docker's resolver.
+    pub(crate) networks: Vec<JoinedNetwork>,
+}
+
+/// A container's place on one network, of any driver.
+#[derive(Clone, Debug)]
+pub(crate) struct JoinedNetwork {
+    /// Docker's id of the network.
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) endpoint: Id,
+    /// The container's names that only Docker's resolver knows, in lower case. Empty on a network of ours.
+    pub(crate) dns_names: Vec<String>,
+}
+
+/// A container that has a name on one of Docker's own networks.
+#[derive(Clone, Debug)]
+pub(crate) struct NameHolder {
+    pub(crate) container: Arc<EngineContainer>,
+    pub(crate) network: String,
+}
+
+/// One of our endpoints in a sandbox.
+#[derive(Debug)]
+struct EndpointZone {
+    endpoint: Id,
+    zone: Arc<DnsZone>,
+    /// Whether the network has a place in the order of Docker's resolver. One of `vxmesh attach` has none, and Swarm's
+    /// always come first.
+    is_ordered: bool,
+}
+
+/// What dockerd has described.
+#[derive(Debug, Default)]
+struct DescribedContainers {
+    by_id: BTreeMap<String, Arc<EngineContainer>>,
+    by_endpoint: BTreeMap<Id, Arc<EngineContainer>>,
+    /// The ids of the containers with each of [`JoinedNetwork::dns_names`].
+    ids_by_name: BTreeMap<String, BTreeSet<String>>,
+    /// Whether dockerd has described all its containers since the daemon's start, or was found to be away.
+    is_first_list_done: bool,
+}
+
+/// Decides which queries go to Docker's resolver although the cluster has their name.
+#[derive(Debug)]
+pub(crate) struct EngineNames {
+    described: watch::Sender<DescribedContainers>,
+    sandboxes: ArcSwap<BTreeMap<NamespaceId, Vec<EndpointZone>>>,
+    first_list_deadline: Instant,
+}
+
+impl Default for EngineNames {
+    fn default() -> EngineNames {
+        EngineNames {
+            described: watch::Sender::default(),
+            sandboxes: ArcSwap::default(),
+            first_list_deadline: Instant::now() + DESCRIPTION_TIMEOUT,
+        }
+    }
+}
+
+impl EngineNames {
+    /// Adds a container, or replaces its description.
+    pub(crate) fn describe(&self, container: EngineContainer) {
+        self.described.send_modify(|described| {
+            described.remove(&container.id);
+            described.insert(container);
+        });
+    }
+
+    /// Takes a container off a network. Both ids are Docker's.
+    pub(crate) fn disconnect(&self, container: &str, network: &str) {
+        self.described.send_modify(|described| {
+            let Some(mut container) = described.remove(container) else { return };
+            container.networks.retain(|joined| joined.id != network);
+            described.insert(container);
+        });
+    }
+
+    pub(crate) fn forget(&self, container: &str) {
+        self.described.send_modify(|described| drop(described.remove(container)));
+    }
+
+    /// Says that all running containers are described.
+    pub(crate) fn finish_list(&self) {
+        self.described.send_modify(|described| described.is_first_list_done = true);
+    }
+
+    /// Forgets all containers when dockerd is gone. Its resolver is gone with it, so the cluster answers meanwhile.
+    pub(crate) fn clear(&self) {
+        self.described.send_replace(DescribedContainers { is_first_list_done: true, ..Default::default() });
+    }
+
+    /// Replaces the zones of each sandbox. `zones` has them by the network's id.
+    pub(super) fn publish(&self, node: &NodeState, zones: &BTreeMap<Id, Arc<DnsZone>>) {
+        let mut sandboxes: BTreeMap<NamespaceId, Vec<EndpointZone>> = BTreeMap::new();
+        for (id, attachment) in &node.attachments {
+            let Some(endpoint) = node.tables.get_endpoint(id) else { continue };
+            let Some(zone) = zones.get(&endpoint.network) else { continue };
+
+            let is_ordered = attachment.engine && !zone.is_of_swarm();
+            let endpoints = sandboxes.entry(attachment.namespace).or_default();
+            endpoints.push(EndpointZone { endpoint: *id, zone: zone.clone(), is_ordered });
+        }
+        self.sandboxes.store(Arc::new(sandboxes));
+    }
+
+    /// Whether Docker's resolver must answer a query, although the cluster has its name. Only queries for addresses
+    /// qualify: Docker would send the other types upstream.
+    pub(super) fn comes_first(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
+        let described = self.described.borrow();
+        if described.ids_by_name.is_empty() {
+            return false;
+        }
+        let Some(name) = name_in_address_query(query) else { return false };
+        let sandboxes = self.sandboxes.load();
+        let ours = endpoints_that_may_yield(&sandboxes, sandbox, &name);
+        let Some(client) = ours.first().and_then(|first| described.by_endpoint.get(&first.endpoint)) else {
+            return false;
+        };
+
+        let is_before_ours = |network: &&JoinedNetwork| ours.iter().all(|our| our.endpoint != network.endpoint);
+        for network in client.networks.iter().take_while(is_before_ours) {
+            let holders = described.holders_on(network, &name);
+            // A service's own backends have its name on their project's bridge too. Clients must still get the virtual
+            // IP, or they would lose the health checks and the backends on other hosts.
+            if !holders.is_empty() {
+                return holders.iter().any(|holder| !is_backend_behind(&holder.container, &name, &ours));
+            }
+        }
+        false
+    }
+
+    /// Whether [`EngineNames::comes_first`] cannot be told yet. A container's process starts before dockerd describes
+    /// it, and nginx keeps the first address that it gets. After a restart of the daemon, no container is described.
+    pub(super) fn is_undecided(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
+        self.lacks_description(&self.described.borrow(), sandbox, query)
+    }
+
+    /// Waits while [`EngineNames::is_undecided`], but not for a dockerd that hangs or is still starting.
+    pub(super) async fn settle(&self, sandbox: NamespaceId, query: &[u8]) {
+        let mut receiver = self.described.subscribe();
+        let is_first_list_due = self.is_first_list_due(&receiver.borrow());
+        let deadline = if is_first_list_due { self.first_list_deadline } else { Instant::now() + DESCRIPTION_TIMEOUT };
+
+        let decided = receiver.wait_for(|described| !self.lacks_description(described, sandbox, query));
+        let _ = timeout_at(deadline, decided).await;
+    }
+
+    /// The containers that have `name` on those networks of a sandbox that are Docker's own, the earliest first.
+    pub(crate) fn holders(&self, sandbox: NamespaceId, name: &str) -> Vec<NameHolder> {
+        let described = self.described.borrow();
+        let sandboxes = self.sandboxes.load();
+        let mut endpoints = sandboxes.get(&sandbox).into_iter().flatten();
+        let Some(client) = endpoints.find_map(|our| described.by_endpoint.get(&our.endpoint)) else {
+            return Vec::new();
+        };
+
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        client.networks.iter().flat_map(|network| described.holders_on(network, &name)).collect()
+    }
+
+    fn is_first_list_due(&self, described: &DescribedContainers) -> bool {
+        !described.is_first_list_done && Instant::now() < self.first_list_deadline
+    }
+
+    fn lacks_description(&self, described: &DescribedContainers, sandbox: NamespaceId, query: &[u8]) -> bool {
+        let is_first_list_due = self.is_first_list_due(described);
+        if !is_first_list_due && described.ids_by_name.is_empty() {
+            return false;
+        }
+        let Some(name) = name_in_address_query(query) else { return false };
+        let sandboxes = self.sandboxes.load();
+        let ours = endpoints_that_may_yield(&sandboxes, sandbox, &name);
+
+        // A new container waits only for a name that is on one of Docker's networks, so most first queries never do.
+        let is_new = ours.iter().any(|our| !described.by_endpoint.contains_key(&our.endpoint));
+        !ours.is_empty() && (is_first_list_due || (is_new && described.ids_by_name.contains_key(&name)))
+    }
+}
+
+/// A sandbox's endpoints whose networks have `name`. Empty if one of those networks keeps the name in any case.
+fn endpoints_that_may_yield<'a>(
+    sandboxes: &'a BTreeMap<NamespaceId, Vec<EndpointZone>>,
+    sandbox: NamespaceId,
+    name: &str,
+) -> Vec<&'a EndpointZone> {
+    let with_name: Vec<_> = sandboxes.get(&sandbox).into_iter().flatten().filter(|our| our.zone.has(name)).collect();
+    if with_name.iter().all(|our| our.is_ordered) { with_name } else { Vec::new() }
+}
+
+/// Whether a container is a backend of a service that has `name` on the network of one of `ours`.
+fn is_backend_behind(container: &EngineContainer, name: &str, ours: &[&EndpointZone]) -> bool {
+    let Some(service) = &container.service else { return false };
+    ours.iter().any(|our| our.zone.is_name_of_service(name, service))
+}
+
+impl DescribedContainers {
+    fn insert(&mut self, container: EngineContainer) {
+        if container.networks.is_empty() {
+            return;
+        }
+        let container = Arc::new(container);
+        for network in &container.networks {
+            self.by_endpoint.insert(network.endpoint, container.clone());
+            for name in &network.dns_names {
+                self.ids_by_name.entry(name.clone()).or_default().insert(container.id.clone());
+            }
+        }
+        self.by_id.insert(container.id.clone(), container);
+    }
+
+    fn remove(&mut self, id: &str) -> Option<EngineContainer> {
+        let container = self.by_id.remove(id)?;
+        for network in &container.networks {
+            self.by_endpoint.remove(&network.endpoint);
+            for name in &network.dns_names {
+                let Some(ids) = self.ids_by_name.get_mut(name) else { continue };
+                ids.remove(id);
+                if ids.is_empty() {
+                    self.ids_by_name.remove(name);
+                }
+            }
+        }
+        Some(Arc::unwrap_or_clone(container))
+    }
+
+    /// The containers that have `name` on `network`.
+    fn holders_on(&self, network: &JoinedNetwork, name: &str) -> Vec<NameHolder> {
+        let has_name_there =
+            |joined: &JoinedNetwork| joined.id == network.id && joined.dns_names.iter().any(|own| own == name);
+        let named = self.ids_by_name.get(name).into_iter().flatten().filter_map(|id| self.by_id.get(id));
+        let holders = named.filter(|container| container.networks.iter().any(has_name_there));
+        holders.map(|container| NameHolder { container: container.clone(), network: network.name.clone() }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use hickory_proto::rr::RecordType;
+    use vxmesh_controlplane::dns::{ZoneEndpoint, ZoneService, stub};
+    use vxmesh_controlplane::peer_state::PeerState;
+
+    use super::*;
+
+    const FRONT: NamespaceId = NamespaceId { dev: 1, ino: 1 };
+
+    /// The id of a container's endpoint on a network.
+    fn endpoint(container: &str, network: &str) -> Id {
+        let mut id = [0; 32];
+        let text = format!("{container} {network}");
+        id[..text.len()].copy_from_slice(text.as_bytes());
+        Id(id)
+    }
+
+    /// A container on `networks`, in that order, which has `dns_names` on each.
+    fn container(name: &str, networks: &[&str], dns_names: &[&str]) -> EngineContainer {
+        let joined = |network: &&str| JoinedNetwork {
+            id: network.to_string(),
+            name: network.to_string(),
+            endpoint: endpoint(name, network),
+            dns_names: dns_names.iter().map(ToString::to_string).collect(),
+        };
+        let networks = networks.iter().map(joined).collect();
+        EngineContainer { id: name.to_owned(), name: name.to_owned(), service: None, networks }
+    }
+
+    /// The front's endpoint on a network with the containers `app` and `wiki`, and the service `web` or `www`.
+    fn front_on(network: &str) -> EndpointZone {
+        let addresses = ["10.1.0.2".parse().unwrap()];
+        let endpoints = ["app", "wiki"].map(|name| ZoneEndpoint { name, aliases: &[], addresses: &addresses });
+        let service = ZoneService {
+            name: "web",
+            aliases: &["www".to_owned()],
+            vips: None,
+            tasks: Vec::new(),
+            preferred: Vec::new(),
+            running: Vec::new(),
+            tasks_state: PeerState::Sound,
+            running_state: PeerState::Sound,
+            ports: Vec::new(),
+        };
+        let zone = Arc::new(DnsZone::new(network, false, endpoints, [service]));
+        EndpointZone { endpoint: endpoint("front", network), zone, is_ordered: true }
+    }
+
+    /// A daemon that has just started, with the front's endpoints.
+    fn starting(endpoints: Vec<EndpointZone>) -> EngineNames {
+        let names = EngineNames::default();
+        names.sandboxes.store(Arc::new([(FRONT, endpoints)].into()));
+        names
+    }
+
+    /// The front is on our network `proxy`, among `networks`. The bridge `cloud` has an `app`.
+    fn front_among(networks: &[&str]) -> EngineNames {
+        let names = starting(vec![front_on("proxy")]);
+        names.describe(container("front", networks, &[]));
+        names.describe(container("cloud-app", &["cloud"], &["app"]));
+        names.finish_list();
+        names
+    }
+
+    fn query(name: &str) -> Vec<u8> {
+        stub::query(1, name, RecordType::A).unwrap()
+    }
+
+    #[test]
+    fn docker_answers_only_if_its_network_with_the_name_comes_first() {
+        for (networks, expected) in [
+            (&["cloud", "proxy"][..], true),
+            (&["other", "cloud", "proxy"], true),
+            (&["proxy", "cloud"], false),
+            (&["other", "proxy", "cloud"], false),
+            (&["other", "proxy"], false),
+        ] {
+            assert_eq!(front_among(networks).comes_first(FRONT, &query("App.")), expected, "{networks:?}");
+        }
+    }
+
+    #[test]
+    fn docker_gets_no_query_that_it_would_send_upstream() {
+        let names = front_among(&["cloud", "proxy"]);
+        for name in ["wiki", "app.proxy", "app.vxmesh.internal"] {
+            assert!(!names.comes_first(FRONT, &query(name)), "{name}");
+        }
+        for (kind, expected) in [(RecordType::AAAA, true), (RecordType::TXT, false), (RecordType::HTTPS, false)] {
+            assert_eq!(names.comes_first(FRONT, &stub::query(1, "app", kind).unwrap()), expected, "{kind}");
+        }
+    }
+
+    #[test]
+    fn a_bridge_must_come_before_all_our_networks_with_the_name() {
+        let names = front_among(&["shop", "cloud", "proxy"]);
+        names.sandboxes.store(Arc::new([(FRONT, vec![front_on("proxy"), front_on("shop")])].into()));
+        assert!(!names.comes_first(FRONT, &query("app")));
+    }
+
+    #[test]
+    fn a_network_outside_dockers_order_keeps_its_names() {
+        let names = front_among(&["cloud", "proxy"]);
+        let attached = EndpointZone { is_ordered: false, ..front_on("blue") };
+        names.sandboxes.store(Arc::new([(FRONT, vec![front_on("proxy"), attached])].into()));
+        assert!(!names.comes_first(FRONT, &query("app")));
+    }
+
+    #[test]
+    fn a_service_yields_its_names_only_to_a_container_outside_it() {
+        for (service, expected) in [(Some("web"), false), (Some("api"), true), (None, true)] {
+            let names = front_among(&["cloud", "proxy"]);
+            let holder = container("cloud-web", &["cloud"], &["web", "www"]);
+            names.describe(EngineContainer { service: service.map(str::to_owned), ..holder });
+
+            for name in ["web", "www"] {
+                assert_eq!(names.comes_first(FRONT, &query(name)), expected, "{name} of {service:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_cluster_answers_again_when_the_holder_or_dockerd_is_gone() {
+        let changes: [fn(&EngineNames); 5] = [
+            |names| names.forget("cloud-app"),
+            |names| names.disconnect("cloud-app", "cloud"),
+            |names| names.disconnect("front", "cloud"),
+            |names| names.describe(container("cloud-app", &["cloud"], &["renamed"])),
+            EngineNames::clear,
+        ];
+        for (index, change) in changes.into_iter().enumerate() {
+            let names = front_among(&["cloud", "proxy"]);
+            change(&names);
+            assert!(!names.comes_first(FRONT, &query("app")), "change {index}");
+            assert!(!names.is_undecided(FRONT, &query("app")), "change {index}");
+        }
+    }
+
+    #[test]
+    fn a_name_stays_dockers_while_one_replica_is_left() {
+        let names = front_among(&["cloud", "proxy"]);
+        names.describe(container("cloud-app-2", &["cloud"], &["app"]));
+        names.forget("cloud-app");
+        assert!(names.comes_first(FRONT, &query("app")));
+    }
+
+    #[tokio::test]
+    async fn a_new_container_waits_for_its_description_only_if_a_bridge_has_the_name() {
+        let names = front_among(&[]);
+        assert!(!names.is_undecided(FRONT, &query("wiki")));
+
+        let query = query("app");
+        let mut settled = Box::pin(names.settle(FRONT, &query));
+        assert!((&mut settled).now_or_never().is_none());
+
+        names.describe(container("front", &["cloud", "proxy"], &[]));
+        assert!(settled.now_or_never().is_some());
+    }
+
+    #[test]
+    fn after_a_start_of_the_daemon_its_names_wait_for_the_first_list_but_not_for_ever() {
+        let mut names = starting(vec![front_on("proxy")]);
+        names.first_list_deadline = Instant::now() + Duration::from_secs(3600);
+        assert!(names.is_undecided(FRONT, &query("app")));
+        assert!(!names.is_undecided(FRONT, &query("example.com")));
+
+        names.first_list_deadline = Instant::now();
+        assert!(!names.is_undecided(FRONT, &query("app")));
+    }
+}
