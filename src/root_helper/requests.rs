@@ -26,7 +26,7 @@ use crate::host::process::edge_process::{self, EDGE_SOCKET};
 use crate::host::process::fd_store::{FD_STORE_SOCKET, HolderProcess};
 use crate::host::process::{bindings, context_process};
 use crate::host::sandbox::netns::{self, Namespace};
-use crate::host::sandbox::{interface, netns_paths};
+use crate::host::sandbox::{container_id, interface, netns_paths};
 use crate::host::storage::{disk_reserve, flow_log_file};
 
 /// One runs, one takes over, and the others are about to be killed.
@@ -90,6 +90,7 @@ impl RootHelper {
             HelperRequest::OpenNamespace(path) => HelperReply::of_fd(open_namespace(&path)?),
             HelperRequest::NamespacesAt(paths) => HelperReply::of(namespaces_at(&paths)?),
             HelperRequest::ProcessNamespaces => HelperReply::of(netns::of_processes()?),
+            HelperRequest::ContainerInNamespace(path) => HelperReply::of(container_id::find(&path)),
             // The file system (st_dev) of the directory in which a namespace is mounted.
             HelperRequest::DeviceAbove(path) => HelperReply::of(netns_paths::device_of(&path)),
             HelperRequest::InNamespace(request) => in_namespace(request, &fds),

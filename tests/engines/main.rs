@@ -10,6 +10,7 @@
 //! | [`long`] | tests that only `tests/long` runs |
 //! | [`plain`] | Docker without Swarm |
 //! | [`backends`] | its containers with the label `vxmesh.service` |
+//! | [`neighbours`] | what one container's label, rules or MAC do to the others on its network |
 //! | [`recreated`] | networks that are removed and created again |
 //! | [`options`] | Docker's commands and options beside those of tutorials |
 //! | [`beside_docker`] | dockerd's bridges, resolver, firewall and socket |
@@ -47,6 +48,7 @@ mod install;
 mod load;
 mod long;
 mod manual;
+mod neighbours;
 mod options;
 mod pages;
 mod plain;

@@ -46,7 +46,8 @@ fn a_container_has_its_rules_from_its_first_packet_on_a_recreated_network() {
 #[test]
 fn a_restart_of_dockerd_closes_only_the_networks_of_stopped_containers_with_rules() {
     need!(engines::can_run());
-    let host = &Host::start_with(&Underlay::new(), 1, Docker::Current);
+    // With Docker 28, `web` would keep the bridge on any network.
+    let host = &Host::start(&Underlay::new(), 1);
     host.start_vxmesh();
     host.run(&format!("docker {CREATE} jobs; docker {CREATE} other; docker {CREATE} shop"));
     host.run("docker run --detach --restart always --name web --network shop busybox web");

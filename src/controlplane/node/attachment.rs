@@ -49,6 +49,24 @@ impl EngineLabels {
     }
 }
 
+/// Whether a container lacks Docker's bridge only because its Join could not be told from a neighbour's.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BridgeLoss {
+    #[default]
+    None,
+    /// Some container on the network has settings or rules. It may be this one.
+    Suspected,
+    /// It is another one, which this names: "container web" or "service web".
+    To(String),
+}
+
+impl BridgeLoss {
+    fn is_none(&self) -> bool {
+        *self == BridgeLoss::None
+    }
+}
+
 /// What dockerd has told of a container whose label makes it a backend.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabelledBackend {
@@ -93,6 +111,9 @@ pub struct Attachment {
     /// Whether the engine's own bridge has the container's default route, for IPv4 only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub engine_bridge: bool,
+    /// Only for `status` and `explain`. Version 0.8 ignores this field.
+    #[serde(default, skip_serializing_if = "BridgeLoss::is_none")]
+    pub bridge_loss: BridgeLoss,
     /// Whether the container may reach this host's addresses, because its user has named `host-gateway`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_gateway: bool,

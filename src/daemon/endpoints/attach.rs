@@ -336,6 +336,7 @@ impl Control {
             resolv_conf,
             engine: false,
             engine_bridge: false,
+            bridge_loss: Default::default(),
             host_gateway: false,
             backend: None,
             resolvers: Vec::new(),

@@ -5,6 +5,7 @@ pub(crate) mod bridge_subnet;
 mod gateway;
 mod host_access;
 pub(crate) mod labels;
+mod neighbours;
 pub(crate) mod podman_socket;
 pub(in crate::daemon) mod swarms;
 
@@ -19,7 +20,9 @@ use nix::net::if_::if_nametoindex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::{Attachment, EngineLabels, GivenSettings, LabelledBackend, NamespaceId, Sandbox};
+use vxmesh_controlplane::node::{
+    Attachment, BridgeLoss, EngineLabels, GivenSettings, LabelledBackend, NamespaceId, Sandbox,
+};
 use vxmesh_controlplane::tables::{
     EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceMembership,
     ServiceRecord,
@@ -61,6 +64,7 @@ pub struct EngineEndpoint {
     pub allowed: Vec<IpNet>,
     /// Whether the engine's own bridge gets the container's default route, for IPv4 only.
     pub engine_bridge: bool,
+    pub bridge_loss: BridgeLoss,
     /// The endpoint's own rules.
     pub rules: Vec<RuleSpec>,
     pub rate: Bandwidth,
@@ -272,6 +276,7 @@ impl Control {
             engine: true,
             origin: None,
             engine_bridge: plug.engine_bridge,
+            bridge_loss: plug.bridge_loss.clone(),
             host_gateway: false,
             backend: None,
             resolvers: Vec::new(),

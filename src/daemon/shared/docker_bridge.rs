@@ -1,13 +1,13 @@
 //! Finds the containers whose IPv4 egress and published ports use Docker's bridge. vxmesh neither sees nor filters
-//! that traffic, so a diagnosis must not judge it.
+//! that traffic, so a diagnosis must not judge it. Also finds those that have lost the bridge to a neighbour.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::NodeState;
-use vxmesh_controlplane::tables::{EndpointRecord, Id, Tables};
+use vxmesh_controlplane::node::{BridgeLoss, NodeState};
+use vxmesh_controlplane::tables::{EndpointRecord, Id, Tables, listed};
 use vxmesh_datapath::core::policy::Subject;
 
 use super::peer_query::PeerQuery;
@@ -46,7 +46,40 @@ pub(in crate::daemon) fn bridged_endpoints(node: &NodeState) -> Vec<&EndpointRec
     endpoints
 }
 
+/// How a container gets back what it has lost with the bridge.
+pub(in crate::daemon) const REGAIN_BRIDGE: &str = "restart under Docker 28 or later, which tells containers apart; \
+    or, only to reach the host, use `--add-host NAME:host-gateway`";
+
+/// Says which neighbour has cost a local endpoint's container Docker's bridge. A container has lost nothing if another
+/// network has its default route, or if it has got rules of its own since.
+pub(in crate::daemon) fn cause_of_lost_bridge(node: &NodeState, endpoint: &EndpointRecord) -> Option<String> {
+    let BridgeLoss::To(neighbour) = &node.attachments.get(&endpoint.id)?.bridge_loss else { return None };
+    let network = &node.tables.network_of(endpoint)?.name;
+    let has_lost = endpoint.default_route && !node.tables.has_rules(endpoint);
+    has_lost.then(|| format!("{neighbour} on network {network} had rules or a vxmesh label"))
+}
+
 impl DaemonShared {
+    /// The notes of `status` on containers that have lost the bridge: one for each neighbour.
+    pub(in crate::daemon) fn lost_bridge_notes(&self) -> Vec<String> {
+        let node = &self.lock().node;
+        let mut names_by_cause: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for endpoint in node.attachments.keys().filter_map(|id| node.tables.get_endpoint(id)) {
+            if let Some(cause) = cause_of_lost_bridge(node, endpoint) {
+                names_by_cause.entry(cause).or_default().push(&endpoint.name);
+            }
+        }
+
+        let notes = names_by_cause.into_iter().map(|(cause, names)| {
+            format!(
+                "{} started without Docker's bridge because {cause}, and without it, a container cannot reach this \
+                 host and `docker ps` shows no ports: {REGAIN_BRIDGE}",
+                listed(names)
+            )
+        });
+        notes.collect()
+    }
+
     /// Answers [`PeerQuery::Bridged`].
     pub(in crate::daemon) fn bridged_here(&self) -> Vec<Id> {
         let node = &self.lock().node;

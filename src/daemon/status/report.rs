@@ -34,6 +34,7 @@ impl Control {
                 .chain(self.queueing_note())
                 .chain(self.held_back(&|_| true))
                 .chain(self.cpu_shortage.note())
+                .chain(self.lost_bridge_notes())
                 .collect(),
             confinement: privileges::in_force(),
             settings: self.settings_in_force(),

@@ -171,6 +171,9 @@ impl DockerDriver {
                 self.known().label_problems.insert(endpoint, (container.id.clone(), problem));
             }
         }
+
+        self.remember_if_plain(container);
+        self.record_bridge_loss(container, &joined.network, endpoint).await;
     }
 
     /// Tells the daemon what dockerd knows of the container `name` at `endpoint`: its id, DNS names, service and health

@@ -2,8 +2,8 @@
 //!
 //! Join names no container, and dockerd describes one only when its process runs. But the event of its creation comes
 //! long before Join, and has the labels. On the networks of such containers, Join therefore pauses each new endpoint
-//! until it is described, and gives it no bridge. The events have a stream of their own, because the task of
-//! [`super::containers`] waits for containers that are starting.
+//! until it is described, and gives it no bridge, unless [`super::plain_containers`] recognizes it. The events have a
+//! stream of their own, because the task of [`super::containers`] waits for containers that are starting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,6 +52,8 @@ const MAX_NETWORKS_POLL_INTERVAL: Duration = Duration::from_secs(30);
 #[serde(rename_all = "PascalCase")]
 struct ListedContainer {
     id: String,
+    #[serde(default, deserialize_with = "nullable")]
+    names: Vec<String>,
     #[serde(default)]
     state: String,
     #[serde(default, deserialize_with = "nullable")]
@@ -101,7 +103,7 @@ impl ListedContainer {
 }
 
 /// Whether a container with these labels must stay off Docker's bridge.
-fn has_settings(labels: &BTreeMap<String, String>) -> bool {
+pub(super) fn has_settings(labels: &BTreeMap<String, String>) -> bool {
     first_setting(labels.keys()).is_some() || service_of_label(labels).is_some()
 }
 
@@ -180,6 +182,26 @@ impl DockerDriver {
         listed.iter().any(|container| container.may_join(id, name))
     }
 
+    /// A container's labels, if dockerd lists it. Blocks.
+    pub(super) fn labels_for_join(&self, id: &str) -> Option<BTreeMap<String, String>> {
+        Some(self.list_for_join(&[id.to_owned()]).ok()?.pop()?.labels)
+    }
+
+    /// The name of a container on a network that has settings, or is stopped with rules. `id` and `name` are Docker's.
+    pub(super) async fn neighbour_with_settings(&self, id: &str, name: &str) -> Option<String> {
+        let listed = match self.stopped_with_rules() {
+            Some(stopped) => list_containers(&self.api, &[self.labelled_ids(), stopped].concat()).await.ok()?,
+            // Just after dockerd's start, the candidates are not known yet.
+            None => self.api.get(ALL_CONTAINERS_PATH).await.ok()?,
+        };
+        let has_parked_rules = |id: &str| self.control.read_node(|node, _| node.has_parked_rules(id));
+        let neighbour = listed.iter().find(|container| {
+            lists_network(&container.next_networks(), id, name)
+                && (has_settings(&container.labels) || has_parked_rules(&container.id))
+        })?;
+        Some(neighbour.names.first()?.trim_start_matches('/').to_owned())
+    }
+
     /// Asks dockerd, because no event tells when a stopped container is connected to another network. Blocks.
     fn list_for_join(&self, ids: &[String]) -> Result<Vec<ListedContainer>, DockerApiError> {
         Handle::current().block_on(list_containers(&self.api.with_timeout(JOIN_QUERY_TIMEOUT), ids))
@@ -225,6 +247,7 @@ impl DockerDriver {
         let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
         let ids: BTreeSet<String> = listed.iter().map(|container| container.id.clone()).into_set();
         self.known().own_service_labels.retain(|id| ids.contains(id));
+        self.known().plain_labels.retain(|id| ids.contains(id));
         self.known().labelled = listed.into_iter().filter_map(ListedContainer::labelled).into_map();
         // Last, because Join then takes the keys of `labelled` for dockerd's ids.
         self.known().containers = Some(ids);
@@ -236,6 +259,7 @@ impl DockerDriver {
                 self.known().containers.get_or_insert_default().insert(id.clone());
             } else {
                 self.known().containers.get_or_insert_default().remove(&id);
+                self.known().plain_labels.remove(&id);
                 self.control.forget_container(&id);
                 self.note_removal(&attributes);
             }
@@ -272,7 +296,7 @@ impl DockerDriver {
         }
     }
 
-    fn store_labelled_later(self: &Arc<DockerDriver>) {
+    pub(super) fn store_labelled_later(self: &Arc<DockerDriver>) {
         let docker = self.clone();
         tokio::spawn(async move { docker.store_labelled().await });
     }
@@ -286,6 +310,7 @@ impl DockerDriver {
             StoredLabels {
                 networks: networks.cloned().into_set(),
                 own_service_labels: known.own_service_labels.clone(),
+                plain_labels: known.plain_labels.clone(),
             }
         };
         let control = self.control.clone();

@@ -27,6 +27,7 @@
 //! | `network_order` | tells the resolver the order of a container's networks, and its names on Docker's own |
 //! | `events` | reads dockerd's event stream |
 //! | `labelled`, `container_labels` | foresees containers with rules among their labels; applies labels |
+//! | `plain_containers` | recognizes containers without rules at Join, so that they keep Docker's bridge |
 //! | `reported` | the containers whose labels are compared with what is in force |
 //! | `inspect` | what dockerd reports about one container |
 //! | `revive` | restarts containers that dockerd has given up |
@@ -66,6 +67,7 @@ mod old_overlays;
 mod options;
 mod paths;
 mod pending_pools;
+mod plain_containers;
 mod plugin;
 mod problems;
 pub mod proxy;

@@ -13,6 +13,7 @@ use axum::http::Uri;
 use axum::response::Response;
 use ipnet::IpNet;
 use serde_json::{Value, json};
+use vxmesh_controlplane::node::BridgeLoss;
 use vxmesh_controlplane::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal};
 use vxmesh_datapath::core::limits::abridge::abridge;
 use vxmesh_datapath::wire::mac::Mac;
@@ -234,19 +235,27 @@ impl DockerDriver {
     ) -> Result<EngineEndpoint, Error> {
         let network = self.network_to_join(scope, &endpoint.network)?;
         let interface = self.take_created_interface(&endpoint.id)?;
-        // The container's labels can be read only after this call, and may bring rules or a rate limit.
-        let awaits_labels = self.may_get_rules_later(scope, &endpoint.network, &network);
         let sandbox = self.sandbox(&endpoint.sandbox_key);
 
         // A container with rules or a rate gets no interface on Docker's own bridge, by which it could bypass them.
         // Nor does a backend, whose replies to the clients of a published port would leave there.
-        let avoids_bridge = awaits_labels
+        let has_label_rules = self.control.has_label_rules();
+        let must_avoid_bridge = has_label_rules
             || !interface.settings.is_empty()
             || self.control.network_has_rules(&network.id)
             || self.control.must_avoid_engine_bridge(&sandbox);
+
+        // The container is described only after this call. Until then, it may be any of those on its network.
+        let may_be_plain = scope == DriverScope::Host && !must_avoid_bridge;
+        let awaits_labels = has_label_rules
+            || (self.any_container_may_have_rules(scope, &endpoint.network, &network)
+                && !(may_be_plain && self.is_plain_sandbox(&sandbox)));
+
         // A network from another host can have the subnet of this host's bridge.
-        let engine_bridge =
-            !avoids_bridge && self.has_bridge(scope) && !self.control.overlaps_bridge(&network, GATEWAY_BRIDGE)?;
+        let is_bridge_usable =
+            !must_avoid_bridge && self.has_bridge(scope) && !self.control.overlaps_bridge(&network, GATEWAY_BRIDGE)?;
+        let engine_bridge = is_bridge_usable && !awaits_labels;
+        let may_lose_bridge = is_bridge_usable && awaits_labels && !network.internal;
 
         let addresses = interface.addresses();
         if scope == DriverScope::Swarm {
@@ -262,6 +271,7 @@ impl DockerDriver {
             addresses,
             allowed: interface.allowed.clone(),
             engine_bridge,
+            bridge_loss: if may_lose_bridge { BridgeLoss::Suspected } else { BridgeLoss::None },
             rules: interface.settings.rules,
             rate: interface.settings.rate,
             awaits_labels,
@@ -289,15 +299,14 @@ impl DockerDriver {
         })
     }
 
-    /// Whether the next container on a network may turn out to have rules or a rate, once dockerd describes it.
-    fn may_get_rules_later(
+    /// Whether some container that can join a network would get rules, a rate or a service, once dockerd describes it.
+    fn any_container_may_have_rules(
         self: &Arc<DockerDriver>,
         scope: DriverScope,
         docker_id: &str,
         network: &NetworkRecord,
     ) -> bool {
-        self.control.has_label_rules()
-            || self.control.awaits_description(&network.id)
+        self.control.awaits_description(&network.id)
             || self.expects_labels(docker_id, &network.name)
             || self.expects_parked_rules(docker_id, &network.name, self.has_bridge(scope))
     }

@@ -44,6 +44,8 @@ pub(crate) enum HelperRequest {
     OpenNamespace(PathBuf),
     NamespacesAt(Vec<PathBuf>),
     ProcessNamespaces,
+    /// The id of the Docker container that runs in a network namespace.
+    ContainerInNamespace(PathBuf),
     /// The file system of a namespace's directory.
     DeviceAbove(PathBuf),
     /// Comes with the descriptor of a network namespace, to run in.
@@ -238,6 +240,7 @@ impl HelperRequest {
             // Any argument may be right here. The function that answers limits what it reveals or changes.
             HelperRequest::OpenNamespace(_)
             | HelperRequest::NamespacesAt(_)
+            | HelperRequest::ContainerInNamespace(_)
             | HelperRequest::DeviceAbove(_)
             | HelperRequest::ResolverFilesOf(_)
             | HelperRequest::KillEdge(_)

@@ -6,6 +6,7 @@ mod compose_seeds;
 mod ipam;
 mod life;
 mod losses;
+mod races;
 mod restarts;
 mod tools;
 

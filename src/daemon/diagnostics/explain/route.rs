@@ -15,6 +15,7 @@ use super::owners::{silent_host_of, silent_host_of_port, silent_host_of_service}
 use super::rivals;
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepKind, StepLog};
+use crate::daemon::shared::docker_bridge::{REGAIN_BRIDGE, cause_of_lost_bridge};
 
 /// A container that may get the connection.
 #[derive(Clone, Debug)]
@@ -148,11 +149,20 @@ impl RouteLookup<'_> {
         }
 
         if !is_allowed {
-            let problem = closed_address_problem(&steps.here, &egress.rules, to);
+            let lost_bridge = self.lost_bridge_problem(to).filter(|_| egress.rules.is_host_service(to));
+            let problem = lost_bridge.unwrap_or_else(|| closed_address_problem(&steps.here, &egress.rules, to));
             return Err(steps.fail(StepKind::Route, format!("{ip} is blocked for containers"), problem));
         }
         steps.ok(StepKind::Route, format!("{ip} is an external address that containers may reach"));
         Ok(NextHop::Elsewhere)
+    }
+
+    /// The problem of a container that would reach its host at `to` through Docker's bridge, but for a neighbour.
+    fn lost_bridge_problem(&self, to: SocketAddr) -> Option<String> {
+        let TraceSource { name, interfaces, .. } = self.source;
+        let cause = interfaces.iter().find_map(|(endpoint, _)| cause_of_lost_bridge(self.node, endpoint))?;
+        // The bridge has no IPv6.
+        to.is_ipv4().then(|| format!("{name} started without Docker's bridge because {cause}: {REGAIN_BRIDGE}"))
     }
 
     /// Whether a rule of the source container opens `port` of its own host, whatever the general egress rules say.

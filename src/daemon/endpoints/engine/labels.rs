@@ -16,6 +16,7 @@ use crate::host::storage::store::ENGINE_STATE;
 
 const LABELLED_NETWORKS_KEY: &str = "labelled_networks";
 const OWN_SERVICE_LABELS_KEY: &str = "own_service_labels";
+const PLAIN_LABELS_KEY: &str = "plain_labels";
 
 /// What the Docker plug-in has to remember of containers' labels, because dockerd cannot always be asked.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub(crate) struct StoredLabels {
     pub(crate) networks: BTreeSet<String>,
     /// The ids of the containers whose label `vxmesh.service` is not their image's.
     pub(crate) own_service_labels: BTreeSet<String>,
+    /// The ids of the containers that have run on our networks, and whose labels ask for no settings and no service.
+    pub(crate) plain_labels: BTreeSet<String>,
 }
 
 impl Control {
@@ -173,6 +176,7 @@ impl Control {
             match key.as_str() {
                 LABELLED_NETWORKS_KEY => stored.networks = values,
                 OWN_SERVICE_LABELS_KEY => stored.own_service_labels = values,
+                PLAIN_LABELS_KEY => stored.plain_labels = values,
                 _ => {}
             }
         }
@@ -185,6 +189,7 @@ impl Control {
         }
         self.store.commit(|changes| {
             changes.put(ENGINE_STATE, LABELLED_NETWORKS_KEY, &labels.networks)?;
+            changes.put(ENGINE_STATE, PLAIN_LABELS_KEY, &labels.plain_labels)?;
             changes.put(ENGINE_STATE, OWN_SERVICE_LABELS_KEY, &labels.own_service_labels)
         })
     }

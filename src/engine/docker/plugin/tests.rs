@@ -337,6 +337,27 @@ async fn a_derived_mac_is_not_that_of_an_endpoint_that_is_about_to_join() {
 }
 
 #[tokio::test]
+async fn a_container_is_plain_only_if_dockerd_or_the_store_says_so() {
+    with_host(|mut host| {
+        host.lists.lock().unwrap().containers = vec![
+            json!({ "Id": "plain", "Labels": { "team": "shop" } }),
+            json!({ "Id": "allowlist", "Labels": { "vxmesh.allow": "a.org" } }),
+            json!({ "Id": "backend", "Labels": { "vxmesh.service": "web" } }),
+            json!({ "Id": "task", "Labels": { "com.docker.swarm.service.id": "abc" } }),
+        ];
+        let ids = ["plain", "allowlist", "backend", "task", "unlisted"];
+        assert_eq!(ids.map(|id| host.docker.is_plain(id)), [true, false, false, false, false]);
+
+        host.docker.known().plain_labels.insert("stored".to_owned());
+        tokio::runtime::Handle::current().block_on(host.docker.store_labelled());
+        host.restart();
+
+        assert_eq!(["stored", "unlisted"].map(|id| host.docker.is_plain(id)), [true, false]);
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_labelled_container_counts_for_the_networks_that_it_has_at_join() {
     with_host(|host| {
         let pool = host.create_network("front", AUTOMATIC, &json!({})).unwrap();

@@ -1,0 +1,43 @@
+//! What the Docker plug-in needs to tell whether a container's rules are its own, or only a neighbour's.
+
+use vxmesh_controlplane::node::BridgeLoss;
+use vxmesh_controlplane::tables::{EndpointRecord, Id, NetworkRecord};
+use vxmesh_datapath::core::policy::Subject;
+
+use crate::daemon::Control;
+use crate::host::error::Error;
+
+impl Control {
+    /// Whether this host keeps rules for an engine's container, or enforces some on one of its endpoints. After a
+    /// crash, the rules can still be on the endpoints of its last run.
+    pub(crate) fn container_has_rules(&self, engine_id: &str) -> bool {
+        let node = &self.lock().node;
+        let is_its_own = |endpoint: &&EndpointRecord| endpoint.container.as_deref() == Some(engine_id);
+        let mut endpoints = node.attachments.keys().filter_map(|id| node.tables.get_endpoint(id)).filter(is_its_own);
+        node.has_parked_rules(engine_id) || endpoints.any(|endpoint| node.tables.has_rules(endpoint))
+    }
+
+    /// The name of a service that is on this network and has rules.
+    pub(crate) fn service_with_rules_on(&self, network: &Id) -> Option<String> {
+        let tables = &self.lock().node.tables;
+        let services = tables.rule_sets().filter_map(|(subject, _)| match subject {
+            Subject::Service(id) => tables.get_service(id),
+            _ => None,
+        });
+        services.filter(|service| service.is_on(network)).map(|service| service.name.clone()).min()
+    }
+
+    /// The network of a local endpoint in the state [`BridgeLoss::Suspected`].
+    pub(crate) fn network_with_suspected_loss(&self, id: &Id) -> Option<NetworkRecord> {
+        let node = &self.lock().node;
+        node.attachments.get(id).filter(|attachment| attachment.bridge_loss == BridgeLoss::Suspected)?;
+        node.tables.network_of(node.tables.get_endpoint(id)?).cloned()
+    }
+
+    pub(crate) fn set_bridge_loss(&self, id: &Id, loss: BridgeLoss) -> Result<(), Error> {
+        self.change(|state| {
+            state.node.change_attachment(id, |attachment| attachment.bridge_loss = loss);
+            Ok(())
+        })
+    }
+}

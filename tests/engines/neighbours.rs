@@ -1,0 +1,118 @@
+//! What one container's label, rules or MAC do to the others on its network.
+
+use support::engines::{self, Docker, Host, Underlay};
+
+use crate::swarm::eventually;
+
+/// Says at once whether the container reaches the outside, and then serves.
+pub(crate) const PROBE: &str =
+    "sh -c 'ping -c 1 -w 1 192.0.2.254 >/dev/null && echo open || echo closed; exec web 2>/dev/null'";
+const RUN: &str = "docker run --detach --restart always --stop-timeout 0";
+
+/// A host with the networks `shop` and `other`.
+pub(crate) fn docker_host(docker: Docker) -> Host {
+    let host = Host::start_with(&Underlay::new(), 1, docker);
+    host.start_vxmesh();
+    host.run("vxmesh network create shop; vxmesh network create other");
+    eventually(&host, "docker network inspect shop other");
+    host
+}
+
+/// Whether a host has this Docker. Variables can give it another.
+pub(crate) fn runs(host: &Host, docker: Docker) -> Result<(), String> {
+    let is_before_28 = host.run("docker version --format '{{.Server.Version}}'").as_str() < "28";
+    if is_before_28 == (docker == Docker::Oldest) { Ok(()) } else { Err("the host has another Docker".to_owned()) }
+}
+
+/// Waits until a container runs, and tells whether it has an interface on `docker_gwbridge`.
+pub(crate) fn has_bridge(host: &Host, container: &str) -> bool {
+    // With the image store of Docker 29, `docker exec` can fail after `docker restart`.
+    let process = format!("$(docker inspect --format '{{{{.State.Pid}}}}' {container})");
+    let route = eventually(host, &format!("nsenter --target {process} --net ip route | grep ^default"));
+    route.contains("via 172.")
+}
+
+/// Cuts the power, and starts the daemon and dockerd in the unit's order.
+pub(crate) fn boot(host: &mut Host) {
+    host.reboot();
+    host.start_vxmesh();
+    host.start_docker();
+}
+
+#[test]
+fn since_docker_28_a_label_or_a_rule_takes_the_bridge_only_from_its_own_container() {
+    need!(engines::can_run());
+    need!(engines::has_current_docker());
+    let host = &mut docker_host(Docker::Current);
+    need!(runs(host, Docker::Current));
+    host.run(&format!("{RUN} --name early --network shop --publish 8080:80 busybox web"));
+    host.run(&format!("{RUN} --name labelled --network shop --label vxmesh.allow=192.0.2.99 busybox {PROBE}"));
+    host.run(&format!("{RUN} --name ruled --network shop busybox {PROBE}"));
+    eventually(host, "docker logs ruled | grep open && vxmesh policy allow container:ruled 192.0.2.99");
+    host.run("vxmesh service create web --network shop; vxmesh policy allow service:web 192.0.2.99");
+
+    host.run("docker restart early ruled");
+    assert_eq!(["early", "labelled", "ruled"].map(|name| has_bridge(host, name)), [true, false, false]);
+    host.run("docker port early | grep 8080");
+
+    host.run(&format!("{RUN} --name joining --network other busybox web; docker network connect shop joining"));
+    assert!(has_bridge(host, "joining"));
+
+    // dockerd answers only after it has started them all.
+    eventually(host, "test $(docker logs ruled | wc -l) = 2");
+    boot(host);
+    let all = ["early", "joining", "labelled", "ruled"];
+    assert_eq!(all.map(|name| has_bridge(host, name)), [true, true, false, false]);
+    eventually(host, "test $(docker logs ruled | wc -l) = 3 && test $(docker logs labelled | wc -l) = 2");
+    assert_eq!(host.run("docker logs labelled; docker logs --tail 2 ruled"), ["closed"; 4].join("\n"));
+    host.run("! vxmesh status | grep bridge");
+
+    // A cgroup with the id of a plain container proves nothing.
+    let parent = "--cgroup-parent /$CGROUP/$(docker inspect --format '{{.Id}}' early)";
+    host.run(&format!("{RUN} --name nested --network shop {parent} --label vxmesh.allow=any busybox web"));
+    assert!(!has_bridge(host, "nested"));
+
+    // Any container can have the label by which a rule selects.
+    host.run("vxmesh policy deny tier=db 192.0.2.99; docker restart early");
+    assert!(!has_bridge(host, "early"));
+}
+
+#[test]
+fn before_docker_28_status_and_explain_name_the_neighbour_that_has_cost_the_bridge() {
+    need!(engines::can_run());
+    let host = &docker_host(Docker::Oldest);
+    need!(runs(host, Docker::Oldest));
+    host.run(&format!("{RUN} --name app --network shop --label vxmesh.allow=any busybox web"));
+    host.run(&format!("{RUN} --name proxy --network shop busybox web"));
+    host.run(&format!("{RUN} --name apart --network other busybox web"));
+    assert_eq!(["proxy", "apart"].map(|name| has_bridge(host, name)), [false, true]);
+
+    let cause = "proxy started without Docker's bridge because container app on network shop";
+    eventually(host, &format!("vxmesh status | tr -s '\\n ' ' ' | grep \"[^,] {cause}.*Docker 28\""));
+    host.run("vxmesh status --check");
+    host.run(&format!("vxmesh explain proxy 192.0.2.1:8123 2>&1 | tr -s '\\n ' ' ' | grep \"{cause}\""));
+
+    // Its process shows now, but would not at the next restart.
+    host.run("docker network connect shop apart");
+    assert!(!has_bridge(host, "apart"));
+
+    host.run("docker rm --force app apart");
+    eventually(host, "docker restart proxy; docker exec proxy ip link show eth1");
+    host.run("! vxmesh status | grep bridge");
+}
+
+#[test]
+fn a_copied_mac_keeps_no_other_container_from_starting() {
+    need!(engines::can_run());
+    need!(engines::has_current_docker());
+    let host = &Host::start_with(&Underlay::new(), 1, Docker::Current);
+    need!(runs(host, Docker::Current));
+    host.start_vxmesh();
+    host.run("docker network create -d vxmesh --ipam-driver vxmesh --subnet 10.9.0.0/24 blue");
+    let of_third_address = "--mac-address 02:42:0a:09:00:03";
+    host.run(&format!("{RUN} --name copy --network blue --ip 10.9.0.2 {of_third_address} busybox web"));
+
+    host.run("docker run --rm --network blue --ip 10.9.0.3 busybox ping -c 1 -w 10 10.9.0.2");
+
+    host.refuses(&format!("docker run --rm --network blue {of_third_address} busybox true"), "is taken");
+}
