@@ -5,6 +5,7 @@
 //! | [`user`] | a user without root on a host |
 //! | [`load`] | a client that asks a server all the time |
 //! | [`hosts`] | what a test may expect of a host |
+//! | [`seeds`] | the seeds of the tests of Compose |
 //! | [`swarm`] | Docker's Swarm, with the commands of a tutorial |
 //! | [`manual`] | the commands of Docker's own pages |
 //! | [`long`] | tests that only `tests/long` runs |
@@ -14,6 +15,7 @@
 //! | [`recreated`] | networks that are removed and created again |
 //! | [`options`] | Docker's commands and options beside those of tutorials |
 //! | [`beside_docker`] | dockerd's bridges, resolver, firewall and socket |
+//! | [`same_as_bridge`] | Compose projects work the same when their shared network becomes vxmesh's |
 //! | [`beside_swarm`] | subnets, ports and names that vxmesh shares with Swarm |
 //! | [`bridge_diagnoses`] | `policy` and `explain` for containers on Docker's bridge |
 //! | [`files`] | files that vxmesh has not made stay |
@@ -60,6 +62,8 @@ mod proxy;
 mod recreated;
 mod rival_names;
 mod run_inside;
+mod same_as_bridge;
+mod seeds;
 mod swarm;
 mod user;
 mod way_in_and_out;

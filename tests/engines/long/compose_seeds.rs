@@ -10,12 +10,13 @@ use std::fs;
 use std::ops::Range;
 
 use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng, SeedableRng};
+use rand_core::SeedableRng;
 use serde_json::{Value, json};
 use support::engines::{self, COMPOSE, COMPOSE_1, Host, Underlay};
 use support::wait_until;
 
 use super::compose_edits::two_hosts;
+use crate::seeds::{below, chosen_seeds};
 use crate::swarm::eventually;
 
 /// The service of each host. Both are on all networks.
@@ -80,10 +81,6 @@ struct RunningContainer {
     /// Their ids are new at each start.
     endpoints: Vec<String>,
     addresses: Vec<String>,
-}
-
-fn below(rng: &mut ChaCha8Rng, limit: usize) -> usize {
-    rng.next_u32() as usize % limit
 }
 
 /// A Compose file, as JSON. At least one network has egress.
@@ -324,11 +321,7 @@ impl SeededProject {
 }
 
 fn run_seeds(program: &str, default: Range<u64>) {
-    let seeds: Vec<u64> = match std::env::var("VXMESH_COMPOSE_SEEDS") {
-        Ok(list) => list.split(',').map(|seed| seed.parse().unwrap()).collect(),
-        Err(_) => default.collect(),
-    };
-    for seed in seeds {
+    for seed in chosen_seeds(default) {
         let mut project = SeededProject::new(program, seed);
         println!("seed {seed}: {}", project.file);
         let first = below(&mut project.rng, 2);

@@ -94,7 +94,6 @@ chmod +x bin/web bin/get www/cgi-bin/page
 
 /// Makes images with well-known names from `busybox`, and the program of `serve.c`.
 const SERVERS: &str = r#"
-cc -static -o /run/serve /run/serve.c
 docker create --name base busybox
 docker cp /run/serve base:/bin/
 docker commit --change 'EXPOSE 80' --change 'CMD ["serve"]' base nginx
@@ -240,8 +239,14 @@ impl Host {
 
     /// Makes the images `nginx`, `nginx:new` and `dns-cache`.
     pub fn add_servers(&self) {
-        fs::write(self.file("/run/serve.c"), include_str!("serve.c")).unwrap();
+        self.compile_server();
         self.run(SERVERS);
+    }
+
+    /// Makes /run/serve, the static program of `serve.c`.
+    pub fn compile_server(&self) {
+        fs::write(self.file("/run/serve.c"), include_str!("serve.c")).unwrap();
+        self.run("cc -static -o /run/serve /run/serve.c");
     }
 
     /// Connects a further interface to the hosts' network. `address` has a prefix length.
