@@ -28,6 +28,10 @@ fn diagnoses_on_any_host_say_that_dockers_bridge_bypasses_vxmesh() {
     host.run("docker exec web busybox nc 192.0.2.1 81");
     eventually(&other, "vxmesh endpoint inspect web both && vxmesh explain --from-outside :5300/udp");
 
+    // Beside the bridge, an endpoint has a default route only for IPv6.
+    let is_marked = |name| host.run(&format!("vxmesh endpoint inspect {name}")).contains(r#""default_route": true"#);
+    assert_eq!(["web", "both"].map(is_marked), [false, true]);
+
     for host in [&host, &other] {
         for line in [
             "policy check web 192.0.2.1:81",

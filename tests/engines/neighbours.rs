@@ -72,6 +72,11 @@ fn since_docker_28_a_label_or_a_rule_takes_the_bridge_only_from_its_own_containe
     host.run(&format!("{RUN} --name nested --network shop {parent} --label vxmesh.allow=any busybox web"));
     assert!(!has_bridge(host, "nested"));
 
+    // Rules can also come from an option, or from the network.
+    host.run(&format!("{RUN} --name optioned --network name=shop,driver-opt=allow=any busybox web"));
+    host.run("vxmesh policy deny network:other 192.0.2.99; docker restart joining");
+    assert_eq!(["optioned", "joining"].map(|name| has_bridge(host, name)), [false, false]);
+
     // Any container can have the label by which a rule selects.
     host.run("vxmesh policy deny tier=db 192.0.2.99; docker restart early");
     assert!(!has_bridge(host, "early"));
