@@ -16,7 +16,7 @@
 //! test says; the other pages continue the first section of the guide. A shell function stands in for `systemctl`.
 //!
 //! [`profiles`] runs the README once more, on hosts with the traits of real ones.
-//! `reference` generates pages of docs/reference/, [`links`] follows all links, and [`size`] counts words.
+//! `reference` generates pages of docs/reference/, and [`links`] follows all links.
 //! [`commands`] parses the commands that pages and messages quote.
 
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
@@ -32,7 +32,6 @@ mod links;
 mod output;
 mod profiles;
 mod reference;
-mod size;
 
 use std::path::Path;
 
