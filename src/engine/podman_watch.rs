@@ -16,7 +16,8 @@ use crate::daemon::Control;
 use crate::daemon::monitor::problem::{ProblemSource, codes};
 use crate::daemon::monitor::supervisor::Job;
 use crate::host::Error;
-use crate::host::error::{blocking, failed};
+use crate::host::error::failed;
+use crate::host::thread_pools::blocking;
 
 const PODMAN_JOB: Job = Job::new("podman-labels", "ineffective labels on Podman containers are not reported")
     .every(Duration::from_secs(2))

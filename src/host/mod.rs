@@ -13,6 +13,7 @@
 //! | [`net`] | netlink, the underlay, iptables, RPCs to other nodes |
 //! | `http` | HTTP servers on TCP and on unix sockets |
 //! | [`os`] | descriptors, memory, text files, the terminal |
+//! | `thread_pools` | runs blocking work for async code |
 //! | [`error`] | the error type of all of these |
 
 pub mod config;
@@ -27,6 +28,7 @@ pub mod privsep;
 pub mod process;
 pub mod sandbox;
 pub mod storage;
+pub(crate) mod thread_pools;
 
 pub use error::Error;
 

@@ -17,9 +17,10 @@ use super::bootstrap::read_token;
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::codes;
 use crate::daemon::shared::state::{CutOffContainer, DaemonState, StoredIdentity};
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::sandbox::interface::delete_interface;
 use crate::host::sandbox::netns;
+use crate::host::thread_pools::blocking;
 
 const REJOIN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -23,11 +23,12 @@ use crate::daemon::Control;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::state::{DaemonState, random};
 use crate::host::config::AutoJoinConfig;
-use crate::host::error::{Error, blocking, failed};
+use crate::host::error::{Error, failed};
 use crate::host::helper;
 use crate::host::net::netlink::Netlink;
 use crate::host::net::peer_rpc;
 use crate::host::os::text;
+use crate::host::thread_pools::blocking;
 
 /// The limit of concurrent DNS lookups. Each blocks a thread while the resolver does not answer.
 const MAX_BOOTSTRAP_LOOKUPS: usize = 8;

@@ -31,9 +31,10 @@ use crate::daemon::Control;
 use crate::daemon::monitor::supervisor::Job;
 use crate::daemon::shared::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::daemon::shared::state::{DaemonState, PeerDiagnosis, UnreachableCause};
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::net::netlink::Netlink;
 use crate::host::net::underlay;
+use crate::host::thread_pools::blocking;
 
 /// The time between two tests of a member without a sign of life.
 const SILENT_DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(10);

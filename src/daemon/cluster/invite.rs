@@ -20,8 +20,9 @@ use crate::api;
 use crate::daemon::Control;
 use crate::daemon::shared::peer_query::PeerQuery;
 use crate::daemon::shared::state::{DaemonState, StoredIdentity};
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::net::peer_rpc;
+use crate::host::thread_pools::blocking;
 
 impl Control {
     /// Admits a public host that waits with the cluster's token. Blocks.

@@ -11,7 +11,8 @@ use vxmesh_controlplane::cluster::rpc::RpcResponse;
 use crate::daemon::Control;
 use crate::daemon::components::direct_clients::{backend_clients, directly_used};
 use crate::daemon::shared::peer_query::{PeerQuery, UnderlayAnswer};
-use crate::host::error::{Error, blocking, failed};
+use crate::host::error::{Error, failed};
+use crate::host::thread_pools::blocking;
 
 /// Limits concurrent queries, which share the blocking thread pool with users' commands.
 static PEER_QUERY_PERMITS: Semaphore = Semaphore::const_new(16);

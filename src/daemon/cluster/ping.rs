@@ -15,8 +15,9 @@ use super::view::micros;
 use crate::api;
 use crate::daemon::Control;
 use crate::daemon::components::seal::view::SessionViews;
-use crate::host::error::{Error, blocking, failed};
+use crate::host::error::{Error, failed};
 use crate::host::net::ping::ping;
+use crate::host::thread_pools::blocking;
 
 /// Consecutive lost probes after which a path counts as closed.
 const NODE_PING_ATTEMPTS: usize = 3;

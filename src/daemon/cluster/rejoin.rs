@@ -12,8 +12,9 @@ use vxmesh_controlplane::cluster::rpc::{RpcRequest, RpcResponse};
 use super::join::resolve;
 use crate::daemon::Control;
 use crate::daemon::monitor::supervisor::Job;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::net::peer_rpc;
+use crate::host::thread_pools::blocking;
 
 const REJOIN_INTERVAL: Duration = Duration::from_secs(5);
 /// Each lookup blocks a thread while the resolver does not answer.

@@ -11,11 +11,12 @@ use vxmesh_datapath::core::release::Release;
 
 use super::Control;
 use crate::daemon::shared::fan_out::fan_out;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::inspect::upstream;
 use crate::host::net::netlink::{Netlink, RouteExcerpt};
 use crate::host::net::underlay;
 use crate::host::sandbox::netns::Namespace;
+use crate::host::thread_pools::blocking;
 
 const ROUTE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long all hosts together have to tell their routes.

@@ -11,8 +11,9 @@ use super::bootstrap;
 use crate::api;
 use crate::daemon::Control;
 use crate::daemon::monitor::supervisor::Job;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::net::peer_rpc;
+use crate::host::thread_pools::blocking;
 
 /// How many lost public members a hidden host looks for.
 const MAX_SURVEYED_MEMBERS: usize = 8;

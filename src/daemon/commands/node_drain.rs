@@ -20,7 +20,8 @@ use crate::daemon::components::direct_clients::DirectDrain;
 use crate::daemon::components::drain::{DRAIN_POLL_INTERVAL, drain_timeout};
 use crate::daemon::shared::fan_out::fan_out;
 use crate::daemon::shared::peer_query::PeerQuery;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
+use crate::host::thread_pools::blocking;
 
 /// How long gossip may take to bring a node's new availability. A lost datagram is made up for by the next sync.
 const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(15);

@@ -23,7 +23,8 @@ use super::health::set_backend_health;
 use crate::api::DirectConnections;
 use crate::daemon::shared::peer_query::PeerQuery;
 use crate::daemon::shared::state::DaemonShared;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
+use crate::host::thread_pools::blocking;
 
 /// How long clients may use a backend's address after its drain has begun. Beyond the TTL, one second is for the news
 /// to reach all resolvers, and one for caches that count in whole seconds, as nginx's does.

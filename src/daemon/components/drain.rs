@@ -20,7 +20,7 @@ use super::direct_clients::DirectDrain;
 use super::health::set_backend_health;
 use crate::daemon::shared::fan_out::fan_out;
 use crate::daemon::shared::state::{DaemonShared, DaemonState, locked};
-use crate::host::error::blocking;
+use crate::host::thread_pools::blocking;
 
 /// How often peers are polled for their remaining flows.
 pub(in crate::daemon) const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);

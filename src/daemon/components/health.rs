@@ -21,8 +21,8 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::balance::BackendHealth;
 
 use crate::daemon::shared::state::{DaemonShared, DaemonState};
-use crate::host::error::{TRAFFIC_THREADS, blocking_reserved};
 use crate::host::sandbox::sockets;
+use crate::host::thread_pools::{TRAFFIC_THREADS, blocking_reserved};
 
 /// The sleep while no probe is scheduled.
 const HEALTH_IDLE_SLEEP: Duration = Duration::from_secs(1 << 20);

@@ -11,7 +11,8 @@ use crate::api;
 use crate::daemon::Control;
 use crate::daemon::shared::peer_query::PeerQuery;
 use crate::host::config::RemoteCapture;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
+use crate::host::thread_pools::blocking;
 
 impl Control {
     /// Serves one poll of a packet capture on the endpoint `reference`, here or by asking its host. A poll without an

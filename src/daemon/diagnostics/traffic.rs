@@ -15,7 +15,8 @@ use crate::daemon::components::observer::{
     HostList, LinkFolding, OlderHosts, TrafficObserver, explain_unknown, join_refused_flows, join_refused_links,
 };
 use crate::daemon::shared::peer_query::PeerQuery;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
+use crate::host::thread_pools::blocking;
 
 /// The limit on the links of a response.
 const MAX_CLUSTER_LINKS: usize = 4000;

@@ -18,7 +18,8 @@ use crate::daemon::Control;
 use crate::daemon::components::direct_clients::reset_clients;
 use crate::daemon::components::drain::drain_timeout;
 use crate::daemon::shared::state::DaemonState;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
+use crate::host::thread_pools::blocking;
 
 /// How long a detach may take, in addition to the drain timeout.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);

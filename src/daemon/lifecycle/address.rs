@@ -23,7 +23,7 @@ use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::monitor::supervisor::Job;
 use crate::daemon::shared::state::{DaemonState, StoredIdentity};
 use crate::host::config::DaemonOptions;
-use crate::host::error::{Error, TRAFFIC_THREADS, blocking_reserved, failed};
+use crate::host::error::{Error, failed};
 use crate::host::net::arp;
 use crate::host::net::netlink::{KernelEvents, Netlink, RouteWatch};
 use crate::host::net::underlay::{self, HostUnderlay, VtepSelection};
@@ -31,6 +31,7 @@ use crate::host::process::fd_store::FdKey;
 use crate::host::sandbox::interface;
 use crate::host::sandbox::netns::Namespace;
 use crate::host::storage::store::{self, Store};
+use crate::host::thread_pools::{TRAFFIC_THREADS, blocking_reserved};
 
 /// Debounces netlink notifications, because an address changes in several steps.
 const NETLINK_DEBOUNCE: Duration = Duration::from_millis(100);

@@ -37,7 +37,7 @@ use super::shared::state::{self, DaemonShared};
 use super::status::metrics;
 use crate::host::config::ciphers::CipherRanking;
 use crate::host::config::{DaemonOptions, OffloadMode};
-use crate::host::error::{Error, blocking, failed};
+use crate::host::error::{Error, failed};
 use crate::host::os::build_profile::{UNOPTIMIZED_NOTE, is_unoptimized};
 use crate::host::os::descriptors;
 use crate::host::privsep::confinement;
@@ -47,6 +47,7 @@ use crate::host::sandbox::interface::retry_while_busy;
 use crate::host::sandbox::netns::Namespace;
 use crate::host::storage::flows;
 use crate::host::storage::store::{self, Store};
+use crate::host::thread_pools::blocking;
 
 /// The limit for each step of the shutdown, such as finishing pending requests.
 const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);

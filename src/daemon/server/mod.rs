@@ -22,10 +22,11 @@ use self::extract::{ErrorResponse, Json, MAX_API_BODY, Params, Path};
 use super::Control;
 use super::status::metrics;
 use crate::api;
-use crate::host::error::{Error, STATUS_THREADS, blocking, blocking_reserved, failed};
+use crate::host::error::{Error, failed};
 use crate::host::helper::{self, HelperRequest};
 use crate::host::http::unix::{self, UnixPeer};
 use crate::host::os::socket_file::{self, SocketFile};
+use crate::host::thread_pools::{STATUS_THREADS, blocking, blocking_reserved};
 
 released_names!(daemon_server);
 

@@ -13,7 +13,8 @@ use super::problem_scan;
 use crate::api::{ClusterHost, ClusterProblem, ClusterStatus, HostProblems, PeerQuery};
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::codes;
-use crate::host::error::{Error, STATUS_THREADS, blocking_reserved};
+use crate::host::error::Error;
+use crate::host::thread_pools::{STATUS_THREADS, blocking_reserved};
 
 impl Control {
     /// This host's part of the cluster's status.

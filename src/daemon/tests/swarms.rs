@@ -6,7 +6,7 @@ use vxmesh_controlplane::cluster::entry::NodeBody;
 use vxmesh_controlplane::tables::{AddressAllocator, Id, NewNetwork, ServiceCreate, ServiceRecord};
 
 use super::control;
-use crate::host::error::blocking;
+use crate::host::thread_pools::blocking;
 
 #[tokio::test]
 async fn status_names_a_full_network_and_hosts_that_ignore_prefer_local() {

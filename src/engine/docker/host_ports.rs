@@ -12,8 +12,9 @@ use super::api::DockerApiError;
 use super::state::DockerDriver;
 use crate::daemon::monitor::supervisor::Job;
 use crate::engine::containers::nullable;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::storage::engine_ports::EnginePorts;
+use crate::host::thread_pools::blocking;
 
 const HOST_PORTS_JOB: Job = Job::of_docker(
     "docker-ports",

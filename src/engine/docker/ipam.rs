@@ -123,7 +123,7 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::host::error::blocking;
+    use crate::host::thread_pools::blocking;
 
     #[tokio::test]
     async fn networks_that_are_created_together_get_different_subnets() {

@@ -13,7 +13,7 @@ use vxmesh_controlplane::tables::{AddressAllocator, NetworkRecord, listed};
 use super::api::{DockerApi, DockerApiError};
 use super::proxy::stacks::CONTEXT_LABEL;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
-use crate::host::error::blocking;
+use crate::host::thread_pools::blocking;
 
 /// Networks of Docker's own driver: `{"driver":["overlay"]}`.
 const OVERLAY_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22overlay%22%5D%7D";

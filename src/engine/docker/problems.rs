@@ -15,7 +15,7 @@ use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::monitor::supervisor::Job;
 use crate::engine::declared::LabelComparison;
 use crate::host::Error;
-use crate::host::error::blocking;
+use crate::host::thread_pools::blocking;
 
 /// At boot, its interval is also dockerd's grace period to start after the daemon.
 const CHECK_JOB: Job = Job::of_docker("docker-check", Duration::from_secs(5), "problems with Docker go unnoticed");

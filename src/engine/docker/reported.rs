@@ -12,7 +12,7 @@ use super::state::DockerDriver;
 use crate::engine::containers::nullable;
 use crate::engine::declared::{self, ReportedContainer};
 use crate::engine::settings;
-use crate::host::error::blocking;
+use crate::host::thread_pools::blocking;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]

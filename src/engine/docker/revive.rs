@@ -165,7 +165,7 @@ mod tests {
         let blue =
             NewNetwork { name: "blue".into(), subnets: vec!["10.77.0.0/24".parse().unwrap()], ..Default::default() };
         let creator = control.clone();
-        crate::host::error::blocking(move || provide_network(&creator, "n1", blue)).await.unwrap();
+        crate::host::thread_pools::blocking(move || provide_network(&creator, "n1", blue)).await.unwrap();
         let socket = dir.path().join("docker.sock");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let dockerd = flaky_dockerd(Arc::clone(&asked));

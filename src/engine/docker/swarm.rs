@@ -30,7 +30,7 @@ use crate::client::encode;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::monitor::supervisor::Job;
 use crate::host::Error;
-use crate::host::error::blocking;
+use crate::host::thread_pools::blocking;
 
 /// The polling interval, for changes without an event.
 const SWARM_POLL_INTERVAL: Duration = Duration::from_secs(5);

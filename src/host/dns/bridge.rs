@@ -20,8 +20,9 @@ use vxmesh_controlplane::dns::{DnsTransport, MAX_DNS_UDP_LEN};
 
 use super::framing::{read_message, write_message};
 use super::nftables::bridge::{self as nft, BRIDGE_QUERY_MARK, DnsRedirect};
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::sandbox::netns::Namespace;
+use crate::host::thread_pools::blocking;
 
 /// The search domain of Podman's bridges. No resolver outside knows it.
 const PODMAN_DOMAIN: &str = ".dns.podman.";

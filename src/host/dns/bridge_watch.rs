@@ -15,9 +15,10 @@ use super::client::DnsClient;
 use super::nftables::bridge::DnsRedirect;
 use super::service::DnsResponder;
 use super::sockets::{DnsServerTask, DnsSockets};
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::net::netlink::{KernelEvents, Netlink};
 use crate::host::sandbox::sockets::listening_here;
+use crate::host::thread_pools::blocking;
 
 /// A bridge's resolver starts after the container has its address, and only some tens of milliseconds before the
 /// container's first query. This is also the least time between two looks, whatever the container does.

@@ -31,10 +31,11 @@ use super::framing::{read_message, write_message};
 use super::service::DnsResponder;
 use super::sockets::{DNS_QUERY_BATCH, DNS_SOCKET_BACKOFF, LOOPBACK_UDP_TRANSPORT, connections};
 use super::stored::StoredSockets;
-use crate::host::error::{Error, blocking, failed};
+use crate::host::error::{Error, failed};
 use crate::host::net::netlink::Netlink;
 use crate::host::process::fd_store::DnsFd;
 use crate::host::sandbox::netns;
+use crate::host::thread_pools::blocking;
 
 /// From [`RESOLVER_IP`], queries to this address reach the engine's resolver, whichever port it has.
 const ENGINE_RESOLVER: SocketAddr = SocketAddr::new(IpAddr::V4(RESOLVER_IP), RESOLVER_PORT);

@@ -12,7 +12,8 @@ use vxmesh_datapath::wire::protocol::Protocol;
 use crate::api::{self, Call, CallTarget};
 use crate::daemon::Control;
 use crate::daemon::shared::docker_bridge::leave_bridge;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
+use crate::host::thread_pools::blocking;
 
 /// The queries that select a subject's containers in the observer's history.
 struct SubjectClients {

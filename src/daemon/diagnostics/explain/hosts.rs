@@ -15,9 +15,10 @@ use vxmesh_datapath::workers::CaptureQueue;
 use crate::api::probe::{ContainerState, InspectRequest, ProbeQuery, ProbeWatchRequest};
 use crate::daemon::Control;
 use crate::daemon::shared::peer_query::PeerQuery;
-use crate::host::error::{Error, blocking, failed};
+use crate::host::error::{Error, failed};
 use crate::host::inspect::container::ContainerKernel;
 use crate::host::sandbox::netns::{self, Namespace};
+use crate::host::thread_pools::blocking;
 
 /// The clients of one explanation have few addresses.
 const MAX_INSPECTED_CLIENTS: usize = 16;

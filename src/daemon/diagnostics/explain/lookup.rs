@@ -14,7 +14,8 @@ use super::steps::{StepFailed, StepKind, StepLog};
 use crate::api::{Destination, StepResult};
 use crate::daemon::Control;
 use crate::host::dns::{DnsLookupError, RESOLVER_IP, ResolverFiles, StubLookup, look_up, look_up_inside};
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
+use crate::host::thread_pools::blocking;
 
 /// For the cluster's DNS, with its upstream resolvers.
 const CLUSTER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);

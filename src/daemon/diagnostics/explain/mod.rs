@@ -47,7 +47,8 @@ use crate::api::probe::ProbeQuery;
 use crate::api::{self, Destination, Explanation, Step, StepResult};
 use crate::daemon::Control;
 use crate::daemon::shared::peer_query::PeerQuery;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
+use crate::host::thread_pools::blocking;
 
 /// Where the container is from which an explanation starts.
 enum SourceLocation {

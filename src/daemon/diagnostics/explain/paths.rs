@@ -16,7 +16,8 @@ use super::steps::{StepKind, StepLog};
 use crate::api::{self, StepResult};
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::codes;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
+use crate::host::thread_pools::blocking;
 
 const PATH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A check takes three rounds, as the ping beside it does, but a path may be suspected again and again.

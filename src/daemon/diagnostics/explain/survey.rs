@@ -19,8 +19,8 @@ use super::source::TraceSource;
 use crate::api::probe::{ContainerState, InspectRequest, ListeningSocket, ProbeQuery, ProbeWatchRequest, TapSightings};
 use crate::daemon::Control;
 use crate::daemon::shared::peer_query::PeerQuery;
-use crate::host::error::blocking;
 use crate::host::inspect::probe::{Probe, ProbeOutcome, late_outcome};
+use crate::host::thread_pools::blocking;
 
 /// Lets TCP repeat its SYN twice, and ARP give up.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(4);

@@ -22,9 +22,10 @@ use super::{interface, lookup, paths, publishers, rivals, servers};
 use crate::api::probe::InterfaceState;
 use crate::api::{Destination, StepResult};
 use crate::daemon::Control;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::inspect::container::{ContainerKernel, RouteExit};
 use crate::host::inspect::probe::ProbeOutcome;
+use crate::host::thread_pools::blocking;
 
 /// Stands in for the virtual IP of a service whose name has no address. It is never called, and fits backends of either
 /// family.

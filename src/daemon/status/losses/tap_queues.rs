@@ -14,9 +14,10 @@ use super::history::{LossHistory, TrafficLoss};
 use crate::daemon::control::Control;
 use crate::daemon::monitor::problem::ProblemSource;
 use crate::daemon::monitor::supervisor::Job;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 use crate::host::net::underlay::HOST_TAP_NAME;
 use crate::host::sandbox::tx_stats::{self, TxStats};
+use crate::host::thread_pools::blocking;
 
 /// A worker names one TAP of a shard at a time, so a reading is kept for some samples.
 const MAX_TX_STATS_AGE: u32 = 8;

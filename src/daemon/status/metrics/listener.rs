@@ -14,8 +14,8 @@ use tokio::time::sleep;
 
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::{ProblemSource, codes};
-use crate::host::error::{STATUS_THREADS, blocking_reserved};
 use crate::host::http::tcp::{self, HttpResponse};
+use crate::host::thread_pools::{STATUS_THREADS, blocking_reserved};
 
 /// The maximum lifetime of a connection.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
