@@ -92,40 +92,63 @@ impl DockerDriver {
         self.known().offered_at.get(id).is_some_and(|at| at.elapsed() < OFFER_RACE_WINDOW)
     }
 
-    /// Adopts the cluster's network for `new`, one of the `listed` networks, if the two match. Blocks.
+    /// Lets `new`, one of dockerd's `listed` networks, stand for the cluster's existing network of the same name. Does
+    /// nothing if there is none, if the two differ, or if it is too late to exchange them. Blocks.
     pub(super) fn adopt(&self, new: &NetworkListItem, listed: &[NetworkListItem]) -> Result<(), Error> {
-        let project = new.labels.get(COMPOSE_PROJECT_LABEL);
-        let own = match self.binding(&new.id) {
-            NetworkBinding::Borrowing(own) => own,
+        // CreateNetwork has made a record for `new`, unless all its subnets are borrowed.
+        let new_record = match self.binding(&new.id) {
+            NetworkBinding::Borrowing(record) => record,
+            NetworkBinding::Unnamed(record) if new.labels.contains_key(COMPOSE_PROJECT_LABEL) => Some(record),
             // Without Compose, there is time to replace the network in dockerd, which then shows the right subnet.
-            NetworkBinding::Unnamed(own) if project.is_some() => Some(own),
-            _ => return Ok(()),
+            NetworkBinding::Unnamed(_) => return Ok(()),
+            NetworkBinding::Named(_) | NetworkBinding::Removed => return Ok(()),
         };
-        let Some(older) = self.adoptable_networks().find(|other| other.name == new.name) else { return Ok(()) };
-        let is_in_use =
-            own.as_ref().is_some_and(|own| self.control.read_node(|node, _| node.tables.check_unused(own).is_err()));
-        if is_in_use || self.is_listed(&older.id, listed) || self.difference(new, own.as_ref(), &older).is_some() {
+        let Some(existing) = self.adoptable_networks().find(|other| other.name == new.name) else { return Ok(()) };
+
+        // Containers that have started on the new record would be left behind there.
+        if let Some(record) = &new_record
+            && self.control.read_node(|node, _| node.tables.check_unused(record).is_err())
+        {
+            return Ok(());
+        }
+        // dockerd has both networks, so `new` is a duplicate and not a replacement.
+        if self.is_listed(&existing.id, listed) {
+            return Ok(());
+        }
+        // The adoption would silently drop what the user has just changed, such as encryption.
+        if self.difference(new, new_record.as_ref(), &existing).is_some() {
             return Ok(());
         }
 
-        self.remember_settings(older.id, new.settings(own.as_ref()))?;
-        if let Some(own) = own {
-            self.control.revise_network(&own.id, |record| {
-                record.labels.insert(PLACEHOLDER_LABEL.to_owned(), older.name.clone());
+        self.remember_settings(existing.id, new.settings(new_record.as_ref()))?;
+        // dockerd keeps the new record's subnet, so that record stays to keep other networks from getting it.
+        if let Some(placeholder) = new_record {
+            self.control.revise_network(&placeholder.id, |record| {
+                record.labels.insert(PLACEHOLDER_LABEL.to_owned(), existing.name.clone());
             })?;
         }
-        // With the old hash, Compose recreates the network after each `down`. With the new one, it does so on the hosts
-        // that have the old file, which must therefore be able to adopt.
-        if let Some(hash) = new.labels.get(COMPOSE_HASH_LABEL)
-            && older.labels.get(COMPOSE_PROJECT_LABEL) == project
-            && self.control.read_node(|node, _| node.machine.level()) >= Release::WITH_ADOPTED_NETWORKS
-        {
-            self.control.revise_network(&older.id, |record| {
-                record.labels.insert(COMPOSE_HASH_LABEL.to_owned(), hash.clone());
-            })?;
+        self.copy_compose_hash(new, &existing)?;
+        self.remember_network(&new.id, existing.id)?;
+        tracing::info!(network = existing.name, "using the cluster's existing network for the new Docker network");
+        Ok(())
+    }
+
+    /// Gives an `adopted` network the hash of the settings with which the same Compose project has created `new`.
+    /// With the old hash, Compose would recreate the network after each `down`. Blocks.
+    fn copy_compose_hash(&self, new: &NetworkListItem, adopted: &NetworkRecord) -> Result<(), Error> {
+        let Some(hash) = new.labels.get(COMPOSE_HASH_LABEL) else { return Ok(()) };
+        if adopted.labels.get(COMPOSE_PROJECT_LABEL) != new.labels.get(COMPOSE_PROJECT_LABEL) {
+            return Ok(());
         }
-        self.remember_network(&new.id, older.id)?;
-        tracing::info!(network = older.name, "using the cluster's existing network for the new Docker network");
+        // The new hash makes Compose recreate the network on the hosts that still have the old file, so all hosts must
+        // be able to adopt.
+        if self.control.read_node(|node, _| node.machine.level()) < Release::WITH_ADOPTED_NETWORKS {
+            return Ok(());
+        }
+
+        self.control.revise_network(&adopted.id, |record| {
+            record.labels.insert(COMPOSE_HASH_LABEL.to_owned(), hash.clone());
+        })?;
         Ok(())
     }
 

@@ -25,7 +25,7 @@ use crate::client::encode;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::monitor::supervisor::Job;
 use crate::host::Error;
-use crate::host::error::blocking;
+use crate::host::thread_pools::blocking;
 
 /// It polls for changes without an event.
 const NETWORKS_JOB: Job =
@@ -306,22 +306,33 @@ impl DockerDriver {
         Ok(self.known().user_created_at.is_some_and(|at| Some(at) > since && at + RECREATION_STEP_TIMEOUT > listed_at))
     }
 
-    /// Whether `compose down` seems to have removed a network that is unlisted `since` then.
+    /// Whether `compose down` seems to have removed a network of `project`, which dockerd has not listed since
+    /// `unlisted_since`. The network may then come back at once. The other case is `compose up` after an edit, which
+    /// removes the network in order to create it again. dockerd does not tell the two apart.
     async fn was_removed_by_down(
         &self,
         network: &NetworkRecord,
         project: &str,
-        since: Instant,
+        unlisted_since: Instant,
     ) -> Result<bool, DockerApiError> {
         let filters = encode(&json!({ "label": [format!("{COMPOSE_PROJECT_LABEL}={project}")] }).to_string());
-        let containers: Vec<Value> = self.api.get(&format!("/containers/json?all=1&filters={filters}")).await?;
+        let remaining: Vec<Value> = self.api.get(&format!("/containers/json?all=1&filters={filters}")).await?;
+        let has_removed_container = self.has_just_removed_container(project, &network.id);
 
-        // After `down` and an edit, `up` removes the network that has just come back. It has no containers either.
+        // A project without containers need not be going down: after `down` and an edit, `up` removes the network
+        // that has just come back. So unless a container was removed too, give `up` the time for its next step.
+        if !has_removed_container && unlisted_since.elapsed() < RECREATION_STEP_TIMEOUT {
+            return Ok(false);
+        }
+        Ok(is_project_down(&remaining, &network.name, has_removed_container))
+    }
+
+    /// Whether dockerd has recently removed a container of a Compose project, as `compose down` does before it removes
+    /// `network`. A removal from before the daemon last created that network belongs to an earlier `down`.
+    fn has_just_removed_container(&self, project: &str, network: &Id) -> bool {
         let known = self.known();
-        let last_removal = known.project_removals.get(project).filter(|at| is_recent(at));
-        let has_lost_container = last_removal > known.offered_at.get(&network.id);
-        let may_be_up = !has_lost_container && since.elapsed() < RECREATION_STEP_TIMEOUT;
-        Ok(!may_be_up && is_project_down(&containers, &network.name, has_lost_container))
+        let Some(removed_at) = known.project_removals.get(project) else { return false };
+        is_recent(removed_at) && known.offered_at.get(network).is_none_or(|created_at| removed_at > created_at)
     }
 
     /// Notes that dockerd has removed a container with these labels.
@@ -435,12 +446,12 @@ fn is_recent(at: &Instant) -> bool {
 
 /// Whether `compose down` has removed a network, judged by the project's remaining containers. It spares orphans, and
 /// those of profiles and of `compose run`. `up` can remove containers too, but disconnects the others from the network.
-fn is_project_down(remaining: &[Value], network: &str, has_lost_container: bool) -> bool {
+fn is_project_down(remaining: &[Value], network: &str, has_removed_container: bool) -> bool {
     let is_spared = |container: &Value| {
         container["Labels"][COMPOSE_ONE_OFF_LABEL] == "True"
             || container["NetworkSettings"]["Networks"].get(network).is_some()
     };
-    remaining.is_empty() || (has_lost_container && remaining.iter().all(is_spared))
+    remaining.is_empty() || (has_removed_container && remaining.iter().all(is_spared))
 }
 
 /// Builds the body of the `POST /networks/create` that makes one of the cluster's networks known to this host's
