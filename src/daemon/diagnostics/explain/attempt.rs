@@ -57,7 +57,7 @@ impl AttemptPlanner<'_> {
         let hop = match (service, group) {
             (Some(service), _) => Ok(NextHop::Service(service, to)),
             (None, Some(group)) => {
-                has_route = group.report(&mut steps, (to, self.plan.protocol), &exit, self.interfaces);
+                has_route = group.report(&mut steps, to, self.plan.protocol, &exit, self.interfaces);
                 Ok(NextHop::Elsewhere)
             }
             (None, None) => self.route(&mut steps, to, &path, has_route),
