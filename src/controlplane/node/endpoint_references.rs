@@ -11,25 +11,40 @@ use crate::tables::{EndpointRecord, Refusal, listed};
 pub(super) const SHORT_ID_DIGITS: usize = 12;
 
 impl NodeState {
-    /// The endpoint with this name, id or unambiguous prefix of an id. Neither an alias, nor the name of a container on
-    /// a host that does not answer, ever stands for the id of another container.
+    /// The endpoint with this name, id or unambiguous prefix of an id.
+    ///
+    /// The tables take any unknown word for a prefix, so `detach db` could hit a stranger whose id begins with `db`.
+    /// This refuses such a match if the word is also an alias, or the name of a container on a silent host.
     pub fn endpoint(&self, now: Now, reference: &str) -> Result<&EndpointRecord, Refusal> {
-        let found = self.tables.endpoint(reference);
-        if found.as_ref().is_ok_and(|found| found.name.eq_ignore_ascii_case(reference)) {
-            return found;
+        let is_name_of = |endpoint: &EndpointRecord| endpoint.name.eq_ignore_ascii_case(reference);
+        let table_match = self.tables.endpoint(reference);
+        if table_match.as_ref().is_ok_and(|endpoint| is_name_of(endpoint)) {
+            return table_match;
         }
 
-        let mut away = self.endpoints_of_silent_nodes(now);
-        if let Some((host, endpoint)) = away.find(|(_, endpoint)| endpoint.name.eq_ignore_ascii_case(reference)) {
-            let why = format!("endpoint {} is on host {host}, which does not answer", endpoint.name);
-            return found.and(Err(Refusal::NotFound(why)));
+        // The tables lack the containers of silent hosts, so whatever they have found is another container.
+        if let Some((host, absent)) = self.endpoints_of_silent_nodes(now).find(|(_, endpoint)| is_name_of(endpoint)) {
+            return Err(match table_match {
+                Ok(_) => {
+                    Refusal::NotFound(format!("endpoint {} is on host {host}, which does not answer", absent.name))
+                }
+                Err(refusal) => refusal,
+            });
         }
 
-        let is_id = found.is_ok() && reference.len() >= SHORT_ID_DIGITS;
-        if is_id || !self.tables.endpoints_named(reference).is_empty() {
-            return found;
+        // Two more kinds of reference win over an alias. One is an id that is too long to match by chance. The other is
+        // a name that several networks have, or that is written as `top` prints it, such as `NAME.NETWORK`.
+        let is_long_id = table_match.is_ok() && reference.len() >= SHORT_ID_DIGITS;
+        let is_endpoint_name = !self.tables.endpoints_named(reference).is_empty();
+        if is_long_id || is_endpoint_name {
+            return table_match;
         }
-        self.alias_refusal(now, reference).map_or(found, Err)
+
+        // What remains is a short prefix of an id, or no match at all.
+        match self.alias_refusal(now, reference) {
+            Some(refusal) => Err(refusal),
+            None => table_match,
+        }
     }
 
     /// As [`NodeState::endpoint`], but a name that one container has on several networks stands for all its endpoints.

@@ -14,51 +14,63 @@ impl NodeState {
         self.attachments.get(endpoint)?.backend.as_deref()
     }
 
-    /// Lets the labelled containers join or leave a service that was created, changed or removed.
-    pub(super) fn update_labelled_backends(&mut self, now: Now, service: Id) {
-        let name = self.tables.get_service(&service).map(|service| service.name.as_str());
-        let mut changed = Vec::new();
+    /// Lets this host's labelled containers join or leave a service that was created, changed or removed. Publishes
+    /// only the endpoints that change.
+    pub(super) fn update_labelled_backends(&mut self, now: Now, service_id: Id) {
+        // `None` if the service was removed.
+        let service = self.tables.get_service(&service_id);
+
+        let mut changed_endpoints = Vec::new();
         for (id, attachment) in &self.attachments {
-            let Some(told) = &attachment.backend else { continue };
+            let Some(labelled) = &attachment.backend else { continue };
             let Some(endpoint) = self.tables.get_endpoint(id) else { continue };
-            let is_member = endpoint.service.as_ref().is_some_and(|membership| membership.service == service);
-            if is_member || name.is_some_and(|name| name.eq_ignore_ascii_case(&told.service)) {
-                changed.extend(Some(self.derive_labelled_backend(endpoint, told)).filter(|new| new != endpoint));
+
+            // A member may have to leave the service, and a container whose label names it may have to join.
+            let is_member = endpoint.service.as_ref().is_some_and(|membership| membership.service == service_id);
+            let label_names_service =
+                service.is_some_and(|service| service.name.eq_ignore_ascii_case(&labelled.service));
+            if !is_member && !label_names_service {
+                continue;
+            }
+
+            let updated = self.derive_labelled_backend(endpoint, labelled);
+            if updated != *endpoint {
+                changed_endpoints.push(updated);
             }
         }
 
-        for endpoint in changed {
+        for endpoint in changed_endpoints {
             self.publish_endpoint(now, &endpoint);
         }
     }
 
     /// The endpoint with its membership, and without the names that its service has.
-    pub(super) fn derive_labelled_backend(&self, old: &EndpointRecord, told: &LabelledBackend) -> EndpointRecord {
-        let mut namesakes = self.tables.services_named(&told.service);
+    pub(super) fn derive_labelled_backend(&self, old: &EndpointRecord, labelled: &LabelledBackend) -> EndpointRecord {
+        let mut namesakes = self.tables.services_named(&labelled.service);
         let service = namesakes.find(|service| service.is_on(&old.network) && !service.is_of_swarm());
         let membership = service.map(|service| ServiceMembership {
             service: service.id,
             weight: DEFAULT_BACKEND_WEIGHT,
-            standing: self.labelled_backend_health(old, told, service),
+            standing: self.labelled_backend_health(old, labelled, service),
         });
 
         let mut endpoint = EndpointRecord { service: membership, ..old.clone() };
         if service.is_some_and(|service| service.excludes_endpoint_name(&old.name)) {
             endpoint.name = old.id.short();
         }
-        self.tables.with_engine_names(endpoint, &told.name, &told.aliases)
+        self.tables.with_engine_names(endpoint, &labelled.name, &labelled.aliases)
     }
 
     /// A backend must pass Docker's health check first, and then the service's own.
     fn labelled_backend_health(
         &self,
         old: &EndpointRecord,
-        told: &LabelledBackend,
+        labelled: &LabelledBackend,
         service: &ServiceRecord,
     ) -> BackendHealth {
         let was_ready = self.labelled_backend(&old.id).is_some_and(|known| known.health == BackendHealth::Ready);
         match &old.service {
-            _ if told.health != BackendHealth::Ready => told.health,
+            _ if labelled.health != BackendHealth::Ready => labelled.health,
             // Keep the result of the service's check, and the drain of a `detach`.
             Some(membership) if was_ready && membership.service == service.id => membership.standing,
             _ => service.initial_health(),
