@@ -2,9 +2,6 @@
 
 use super::row::problems;
 
-// Nothing reports this problem any more. Its row stays for the manual, since hosts with earlier versions do.
-const _: fn(String, String) -> ActiveProblem = label_of_podman;
-
 problems! {
     "engine" {
         Host docker_away(failure) => "dockerd does not answer"
@@ -175,6 +172,7 @@ problems! {
             Because "its replies leave through {way}"
             Do "{remedy}";
         /// Reported only by versions up to 0.7.
+        #[cfg(test)]
         Host label_of_podman[container](key) =>
             "container {container} has the label {key}, which only works with Podman"
             Do "use `docker service create`, or `vxmesh attach NETWORK --pid PID --service SERVICE`";
