@@ -11,7 +11,7 @@
 use std::env;
 
 use anyhow::bail;
-use vxmesh::api::{self, Attach, NetworkCreate, Sandbox};
+use vxmesh::api::{Attach, NetworkCreate, Sandbox};
 use vxmesh::client::Client;
 
 fn main() -> anyhow::Result<()> {
@@ -19,8 +19,7 @@ fn main() -> anyhow::Result<()> {
     let (Some(name), Some(netns), None) = (arguments.next(), arguments.next(), arguments.next()) else {
         bail!("usage: attach NETWORK NETNS");
     };
-    let socket = env::var_os("VXMESH_SOCKET").unwrap_or(api::DEFAULT_SOCKET.into());
-    let client = Client::new(socket.into())?;
+    let client = Client::from_env()?;
 
     // Requests gain fields in later versions, so `..Default::default()` keeps this program compiling.
     let network = client.create_network(&NetworkCreate { name, ..Default::default() })?;

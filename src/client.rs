@@ -7,7 +7,7 @@
 //! use vxmesh::client::Client;
 //!
 //! # fn main() -> anyhow::Result<()> {
-//! let client = Client::new(api::DEFAULT_SOCKET.into())?;
+//! let client = Client::from_env()?;
 //! let request = api::NetworkCreate { name: "blue".to_owned(), ..Default::default() };
 //! let network = match client.network("blue") {
 //!     Err(error) if error.code() == Some(ErrorCode::NotFound) => client.create_network(&request)?,
@@ -33,8 +33,10 @@
 
 mod error;
 mod operations;
+mod runtime;
 pub(crate) mod unit;
 
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -51,7 +53,9 @@ use tokio::time::timeout;
 
 use self::error::CLIENT_VERSION;
 pub use self::error::{ClientError, Rejected, Unknown, Unreachable};
+use self::runtime::ClientRuntime;
 use crate::api::{self, ErrorCode};
+use crate::host::config::user_dirs::default_socket;
 
 /// Longer than any request takes, except a detach that drains flows.
 const CLIENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -75,17 +79,26 @@ struct Version {
 /// A client of one daemon.
 ///
 /// Calls block on a Tokio runtime of the client's own, so they panic inside an async task: use `spawn_blocking` there.
+/// A client can be created and dropped anywhere.
 #[derive(Debug)]
 pub struct Client {
     socket: PathBuf,
-    runtime: tokio::runtime::Runtime,
+    runtime: ClientRuntime,
 }
 
 impl Client {
     /// Creates a client for the daemon that listens at `socket`, usually [`api::DEFAULT_SOCKET`]. Does not connect yet.
     pub fn new(socket: PathBuf) -> anyhow::Result<Client> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(Client { socket, runtime })
+        Ok(Client { socket, runtime: ClientRuntime::new()? })
+    }
+
+    /// Creates a client for the daemon that the `vxmesh` command would use without `--socket`. Does not connect yet.
+    ///
+    /// The socket is `$VXMESH_SOCKET`, if that is set; an empty value is an error. Otherwise, root gets
+    /// [`api::DEFAULT_SOCKET`]. Other users get their own daemon's socket in `$XDG_RUNTIME_DIR/vxmesh`. While that is
+    /// missing, they get root's if they may use it, or if root has a daemon and they have never had one.
+    pub fn from_env() -> anyhow::Result<Client> {
+        Client::new(socket_from_variable(std::env::var_os("VXMESH_SOCKET"))?)
     }
 
     /// The socket's path.
@@ -309,6 +322,16 @@ impl Client {
     }
 }
 
+/// The socket for this value of `VXMESH_SOCKET`.
+fn socket_from_variable(value: Option<OsString>) -> anyhow::Result<PathBuf> {
+    match value {
+        None => Ok(default_socket()),
+        // As on the command line: a script that has lost its path must not change another daemon's networks.
+        Some(path) if path.is_empty() => bail!("VXMESH_SOCKET is empty: set it to the daemon's socket, or unset it"),
+        Some(path) => Ok(path.into()),
+    }
+}
+
 /// Whether no daemon listens: the socket file is missing (ENOENT), or was left by a killed daemon (ECONNREFUSED).
 fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused)
@@ -354,6 +377,34 @@ mod tests {
         let client = Client::new("/nonexistent/vxmesh.sock".into()).unwrap();
         let error = client.get::<api::Status>(&path(&["status"])).unwrap_err().to_string();
         assert!(error.starts_with("the daemon does not answer at /nonexistent/vxmesh.sock: "));
+    }
+
+    #[test]
+    fn a_client_can_be_created_and_dropped_in_async_code() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async { drop(Client::new("/nonexistent/vxmesh.sock".into()).unwrap()) });
+    }
+
+    #[test]
+    fn an_async_task_can_drop_a_client_that_it_has_used_through_spawn_blocking() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async {
+            let client = Client::new("/nonexistent/vxmesh.sock".into()).unwrap();
+            let request = tokio::task::spawn_blocking(move || {
+                assert!(client.get_soon::<api::Status>(&path(&["status"]), Duration::from_secs(1)).is_none());
+                client
+            });
+            drop(request.await.unwrap());
+        });
+    }
+
+    #[test]
+    fn the_variable_wins_over_the_default_socket_and_must_not_be_empty() {
+        assert_eq!(socket_from_variable(None).unwrap(), default_socket());
+        assert_eq!(socket_from_variable(Some("other.sock".into())).unwrap(), Path::new("other.sock"));
+
+        let error = socket_from_variable(Some("".into())).unwrap_err().to_string();
+        assert!(error.starts_with("VXMESH_SOCKET is empty: "), "{error}");
     }
 
     #[test]

@@ -22,7 +22,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("edge", &["core", "sys"]),
     ("controlplane", &["core", "wire"]),
     ("api", &["controlplane", "core", "wire"]),
-    ("client", &["api"]),
+    ("client", &["api", "host"]),
     ("host", &["api", "controlplane", "core", "sys", "wire", "workers"]),
     ("daemon", &["api", "controlplane", "core", "host", "sys", "wire", "workers"]),
     ("engine", &["api", "client", "controlplane", "core", "daemon", "host", "wire"]),

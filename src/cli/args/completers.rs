@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::env;
 use std::ffi::OsStr;
 use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Arg, Command};
@@ -16,7 +15,6 @@ use serde::Deserialize;
 use vxmesh_controlplane::compact::CollectBTree;
 
 use crate::client::{Client, path};
-use crate::host::config::user_dirs::default_socket;
 
 /// The environment variable that has the shell's name.
 pub(in crate::cli) const COMPLETION_ENV_VAR: &str = "VXMESH_COMPLETE";
@@ -106,8 +104,7 @@ struct NamedApiObject {
 fn known(kind: &str) -> BTreeSet<String> {
     // The arguments are the words of the line that is being completed.
     let typed = env::args_os().skip_while(|word| word != "--socket").nth(1);
-    let socket = typed.or_else(|| env::var_os("VXMESH_SOCKET")).map_or_else(default_socket, PathBuf::from);
-    let client = Client::new(socket).ok();
+    let client = typed.map_or_else(Client::from_env, |socket| Client::new(socket.into())).ok();
     let found = client.and_then(|c| c.get_soon::<Vec<NamedApiObject>>(&path(&[kind]), COMPLETION_TIMEOUT));
     found.into_iter().flatten().map(|named| named.name).into_set()
 }
