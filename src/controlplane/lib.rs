@@ -16,7 +16,10 @@
 //! The decisions about frames are in [`vxmesh_datapath::core`].
 //!
 //! This is a crate so that it can be compiled for speed: it runs for each gossip datagram, entry and DNS query, and
-//! takes a third more CPU time if it is compiled for size. Other programs depend on the crate `vxmesh` instead.
+//! takes a third more CPU time if it is compiled for size.
+//!
+//! **This crate is internal to `vxmesh`:** depend on that crate instead. Only what `vxmesh` re-exports is stable, and
+//! only under its path there. Everything else may change in any release.
 
 #[macro_use]
 #[cfg_attr(test, allow(unused, unreachable_pub, reason = "see `released_names!`"))]

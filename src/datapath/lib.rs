@@ -1,5 +1,7 @@
-//! The packet path of vxmesh: all code that runs for each frame. Other programs depend on the crate `vxmesh` instead,
-//! since only its paths are promised.
+//! The packet path of vxmesh: all code that runs for each frame.
+//!
+//! **This crate is internal to `vxmesh`:** depend on that crate instead. Only what `vxmesh` re-exports, such as
+//! [`wire`], is stable, and only under its path there. Everything else may change in any release.
 //!
 //! It is a crate because Cargo sets the optimization level for each crate: this one is compiled for speed, and
 //! `vxmesh` for size, which takes half the time. A generic function is compiled in the crate that instantiates it, so
