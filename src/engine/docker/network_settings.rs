@@ -226,7 +226,9 @@ mod tests {
             let subnets = vec![format!("10.201.{number}.0/24").parse().unwrap()];
             let new = NewNetwork { name: name.clone(), internal, options, subnets, labels, ..NewNetwork::default() };
             let creator = control.clone();
-            crate::host::error::blocking(move || provide_network(&creator, &number.to_string(), new)).await.unwrap();
+            crate::host::thread_pools::blocking(move || provide_network(&creator, &number.to_string(), new))
+                .await
+                .unwrap();
 
             let refusal = control.read_node(|node, _| settings(&name, wanted).refusal(node));
             assert_eq!(refusal.is_some(), expected.is_some(), "{older} -> {wanted}: {refusal:?}");
