@@ -40,7 +40,8 @@ fn direct_clients_on_an_older_host_are_drained(version: &str) {
     assert_eq!(held.wait().unwrap_err().kind(), ErrorKind::ConnectionReset);
 
     let output = new.try_line(&format!("node drain {}", old.ns.name()));
-    assert!(output.ok() && output.err.is_empty(), "{output:?}");
+    let warning = "warning: these services have no ready backend left: shop\n";
+    assert!(output.ok() && output.err == warning, "{output:?}");
 
     // A busy machine may make one detach slow, but a wait for the TTL would make all of them so.
     new.ok("network create blue");

@@ -79,6 +79,7 @@ impl NodeDrainArgs {
                 &[format!("direct connections did not finish in time and are still open: {open}")],
             );
         }
+        warn_of_closed_services(client, &drained.name);
         self.output.line(&details, &output::escape_control(&drained.name))?;
 
         ensure!(
@@ -96,7 +97,22 @@ impl NodeUpdateArgs {
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
         let request = api::NodeUpdate { drained: Some(self.availability == NodeAvailability::Drain) };
         let node = client.update_node(&named_or_own(client, self.node)?, &request)?;
+        if self.availability == NodeAvailability::Drain {
+            warn_of_closed_services(client, &node.name);
+        }
         self.output.line(&node, &output::escape_control(&node.name))
+    }
+}
+
+/// Names the services that have no ready backend because `host` is drained. A failure to list them is ignored, since
+/// the exit status tells of the drain.
+fn warn_of_closed_services(client: &Client, host: &str) {
+    let is_drained = |backend: &api::Backend| backend.node == host && backend.state == api::BackendState::Draining;
+    let services = client.services().unwrap_or_default().into_iter().map(|details| details.service);
+    let closed = services.filter(|service| service.ready == 0 && service.backends.iter().any(is_drained));
+    let names: Vec<String> = closed.map(|service| service.name).collect();
+    if !names.is_empty() {
+        output::report("warning", &[format!("these services have no ready backend left: {}", names.join(", "))]);
     }
 }
 

@@ -356,7 +356,7 @@ impl Shard {
             // The firewall's connection tracking.
             ShardCommand::Connections(from, reply) => answer(&reply, forwarder.connections(now, from)),
             ShardCommand::Accepted(port, table, reply) => {
-                answer(&reply, forwarder.ports.connections.accepted(plan, now, port, table));
+                answer(&reply, forwarder.ports.connections.accepted(now, port, table));
             }
             ShardCommand::ResetAccepted(port, table, reply) => {
                 answer(&reply, forwarder.ports.connections.reset_accepted(plan, now, port, table));

@@ -28,6 +28,13 @@ fn set_tcp_option(socket: &impl AsRawFd, option: libc::c_int, value: libc::c_int
     assert_eq!(set, 0);
 }
 
+/// Sends the first request on a connection that `listener` has yet to accept.
+fn assert_request_arrives(client: &mut TcpStream, listener: &TcpListener) {
+    client.write_all(b"?").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    wait_until("the request arrives", || listener.accept().is_ok_and(|(mut it, _)| it.read_exact(&mut [0]).is_ok()));
+}
+
 #[test]
 fn a_detach_waits_for_direct_connections_and_for_cached_answers() {
     need!(root());
@@ -41,7 +48,7 @@ fn a_detach_waits_for_direct_connections_and_for_cached_answers() {
     let listener = deferring.ns.bind(|| TcpListener::bind((deferring.ip(), 81)));
     // As Apache does: the kernel completes a handshake only when the client sends data.
     set_tcp_option(&listener, libc::TCP_DEFER_ACCEPT, 600);
-    let unused = shop.client.ns.enter(|| TcpStream::connect((deferring.ip(), 81))).unwrap();
+    let mut unused = shop.client.ns.enter(|| TcpStream::connect((deferring.ip(), 81))).unwrap();
     Call::new(&shop.client.ns, used.ip()).unwrap();
     wait_until("the host connects", || Call::new(&there.ns, used_by_host.ip()).is_ok());
 
@@ -56,6 +63,7 @@ fn a_detach_waits_for_direct_connections_and_for_cached_answers() {
         // These drains began first, so only the connections can still hold them.
         held.echo().unwrap();
         assert_eq!(first.map(|drain| drain.is_finished()), [false; 2]);
+        assert_request_arrives(&mut unused, &listener);
         drop((held, unused));
     });
 }
@@ -84,7 +92,7 @@ fn a_detach_does_not_wait_for_health_checks_other_backends_or_clients_that_are_g
 }
 
 #[test]
-fn a_detach_does_not_wait_for_a_vanished_client_whose_address_has_a_new_owner() {
+fn a_vanished_client_whose_address_has_a_new_owner_holds_a_detach_only_until_its_timeout() {
     need!(root());
     let shop = Shop::new("--drain 600");
     let [here, there] = &shop.hosts;
@@ -98,28 +106,29 @@ fn a_detach_does_not_wait_for_a_vanished_client_whose_address_has_a_new_owner() 
     let heir = container(here, "red", "--ip 10.1.0.50");
     wait_until("the new owner is known", || there.knows(&heir.endpoint));
 
-    there.ok(&format!("detach {}", page.name()));
+    assert!(time_of(there, &format!("detach {} --drain 1", page.name())) >= Duration::from_secs(1));
 }
 
 #[test]
-fn a_detach_does_not_wait_for_a_silent_client_that_the_backend_has_given_up() {
+fn a_drain_sends_nothing_on_the_connections_that_it_waits_for() {
     need!(root());
-    let shop = Shop::new("--drain 600");
+    let shop = Shop::new("");
     let [_, there] = &shop.hosts;
     let page = Page::start(there, "red", "shop");
     wait_backends(&shop.hosts, "shop", 1);
-    let listener = page.ns.bind(|| TcpListener::bind((page.ip(), 81)));
-    let mut client = shop.client.ns.enter(|| TcpStream::connect((page.ip(), 81))).unwrap();
-    let (mut served, _) = listener.accept().unwrap();
-    client.write_all(b"?").unwrap();
+    let [deferring, plain] = [81, 82].map(|port| page.ns.bind(|| TcpListener::bind((page.ip(), port))));
+    set_tcp_option(&deferring, libc::TCP_DEFER_ACCEPT, 600);
+    let [mut unused, mut idle] =
+        [81, 82].map(|port| shop.client.ns.enter(|| TcpStream::connect((page.ip(), port))).unwrap());
+    let (mut served, _) = plain.accept().unwrap();
+    let before = page.ns.snmp("TcpInSegs");
+
+    there.ok("node drain --drain 2");
+
+    assert_eq!(page.ns.snmp("TcpInSegs"), before);
+    assert_request_arrives(&mut unused, &deferring);
+    idle.write_all(b"?").unwrap();
     served.read_exact(&mut [0]).unwrap();
-
-    shop.client.ns.ip(&format!("route add blackhole {}", page.ip()));
-    // In this mode, the kernel closes a socket without a FIN or an RST, as after its last retransmission.
-    set_tcp_option(&served, libc::TCP_REPAIR, 1);
-    drop(served);
-
-    there.ok(&format!("detach {}", page.name()));
 }
 
 #[test]
@@ -182,6 +191,7 @@ fn a_node_drain_waits_for_direct_connections_and_lists_those_that_remain() {
     let output = here.try_line(&format!("{drain} --drain 0 --format json"));
     let warning = format!("still open: {} -> {}:80", shop.client.name(), page.name());
     assert!(output.ok() && output.err.contains(&warning), "{output:?}");
+    assert!(output.err.contains("warning: these services have no ready backend left: shop\n"), "{output:?}");
     let listed = json!([{ "client": shop.client.name(), "backend": page.name(), "port": 80, "count": 1 }]);
     assert_eq!(serde_json::from_str::<Value>(&output.out).unwrap()["direct"], listed);
     assert_eq!(by_vip.wait().unwrap_err().kind(), ErrorKind::ConnectionReset);

@@ -4,7 +4,6 @@
 //! `reject_packets` describes.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use super::ConnectionTable;
 use super::account::ContainerAccount;
@@ -16,11 +15,6 @@ use crate::core::Now;
 use crate::core::balance::RECENT_CLIENT_AGE;
 use crate::core::plan::{Plan, PortId};
 use crate::wire::frame::tcp;
-
-/// A drain probes a connection that has been silent for so long.
-const DRAIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// In one table at a time. The answers must fit into the TAP's queue, beside the replies to live clients.
-const MAX_DRAIN_PROBES: usize = 64;
 
 /// A container's TCP clients, whichever address they have connected to.
 #[derive(Debug, Default)]
@@ -34,21 +28,10 @@ pub struct AcceptedConnections {
 impl ConnectionTable {
     /// The accepted connections in one table of the container at the TAP `port`.
     ///
-    /// A client may have vanished without a FIN. So the container gets a probe for each silent connection, and answers
-    /// it with an ACK that has the right numbers. A new owner of the client's address resets that.
-    pub(crate) fn accepted(&mut self, plan: &Plan, now: Now, port: PortId, table: usize) -> AcceptedConnections {
+    /// This sends no probe for dead connections: a stray ACK makes some firewalls reset a live one, and a stray SYN
+    /// stalls one that waits in `TCP_DEFER_ACCEPT`.
+    pub(crate) fn accepted(&self, now: Now, port: PortId, table: usize) -> AcceptedConnections {
         let Some(Some(account)) = self.accounts.get(port.0 as usize) else { return AcceptedConnections::default() };
-
-        if let Some(rules) = ContainerRules::at(plan, port) {
-            let silent = open_records(account, table).filter(|it| now >= it.last_packet() + DRAIN_PROBE_INTERVAL);
-            for record in silent.take(MAX_DRAIN_PROBES) {
-                let ends = TapEnds::new(rules, &record.key, rules.network.router_mac);
-                // With `TCP_DEFER_ACCEPT`, the container resets a stray ACK until the client has sent data. A SYN also
-                // draws an ACK (RFC 5961 section 4), but would open a connection if the container has given up.
-                let flags = if record.is_unused() { tcp::SYN } else { tcp::ACK };
-                self.policy.output.notices.push(ends.segment(TapDirection::Received, (0, 0, flags)));
-            }
-        }
 
         let ends = open_records(account, table).map(|record| record.key.ends());
         AcceptedConnections {

@@ -186,15 +186,6 @@ impl ConnectionRecord {
         self.is_tcp() && !self.has(MARK_OUTGOING)
     }
 
-    /// Whether the client has sent only the two segments of its handshake, and nobody a FIN.
-    pub(super) fn is_unused(&self) -> bool {
-        self.of_client() <= 2 && !self.state.is_closing()
-    }
-
-    pub(super) fn last_packet(&self) -> Now {
-        self.last.time()
-    }
-
     /// Whether both sides have sent FIN, or one side RST.
     pub(super) fn is_closed(&self) -> bool {
         self.state.is_closed()
