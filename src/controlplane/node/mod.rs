@@ -83,7 +83,6 @@ pub use self::endpoints::interface_exists;
 pub use self::given_settings::GivenSettings;
 pub use self::networks::NetworkUpdate;
 pub use self::parked_table::{ParkedContainer, ParkedTable};
-pub use self::peer_states::STALL_LIMIT;
 pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
 use self::rule_follower::RuleFollower;
 pub use self::rule_follower::{DepartedEndpoint, OwnRuleChange};

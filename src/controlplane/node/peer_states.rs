@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use vxmesh_datapath::core::Now;
+use vxmesh_datapath::core::plan::STALL_LIMIT;
 
 use super::NodeState;
 use crate::cluster::entry::NodeId;
@@ -13,9 +14,6 @@ use crate::peer_state::{PeerFault, PeerState};
 
 /// How long a needed session may be missing within a LAN. A lost handshake is retransmitted after a second.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2500);
-/// How long a node's answers may be overdue before it counts as failed: a stall of 6 s, as in a VM's snapshot, a second
-/// until the next probe, and time for its answer.
-pub const STALL_LIMIT: Duration = Duration::from_millis(7500);
 /// How long clients wait for a node that is down if it has no replica.
 const OUTAGE_LIMIT: Duration = Duration::from_secs(30);
 

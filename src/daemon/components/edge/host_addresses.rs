@@ -9,9 +9,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use socket2::Socket;
-use vxmesh_controlplane::node::STALL_LIMIT;
 use vxmesh_controlplane::tables::InterfaceAddress;
 use vxmesh_datapath::core::edge::message::EdgeOrder;
+use vxmesh_datapath::core::plan::STALL_LIMIT;
 
 use super::orders::order;
 

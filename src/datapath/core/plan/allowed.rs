@@ -12,6 +12,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use ipnet::IpNet;
 
+use super::backend::STALL_LIMIT;
 use super::target::{ForwardTarget, Neighbor};
 use crate::core::Now;
 use crate::core::collections::cow_map::CowMap;
@@ -20,7 +21,7 @@ use crate::wire::mac::Mac;
 
 /// How long a holder's word counts before it is asked again (RFC 4861 section 10, REACHABLE_TIME).
 const HOLDER_REACHABLE_TIME: Duration = Duration::from_secs(30);
-/// How long the holder has to answer, before the other candidates are asked too (RETRANS_TIMER).
+/// How long the holder has to answer a probe, before it gets the next one (RETRANS_TIMER).
 const HOLDER_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A longest-prefix-match table of a network's allowed addresses.
@@ -137,6 +138,9 @@ impl AllowedAddressTable {
     }
 
     /// Where to ask now who holds an address, if a probe is due. Of several workers, only one gets it.
+    ///
+    /// The other candidates are asked only when the holder has been silent for [`STALL_LIMIT`]. A former holder that
+    /// still has the address would answer, and then reset the connections that must outlast a stall.
     pub(super) fn take_due_probe(&self, ip: IpAddr, now: Now) -> Option<Vec<ForwardTarget>> {
         let holders = self.holders.by_address.load();
         let entry = holders.get(&ip)?;
@@ -145,11 +149,22 @@ impl AllowedAddressTable {
             return None;
         }
 
-        let asks_all = entry.state.load(Relaxed) == HOLDER_ASKED || !self.may_have(ip, &entry.by);
-        let (state, pause) =
-            if asks_all { (HOLDER_SILENT, HOLDER_REACHABLE_TIME) } else { (HOLDER_ASKED, HOLDER_PROBE_TIMEOUT) };
+        // Only packets cause probes, so a client's pause is no silence of the holder. It must miss a probe that was
+        // sent after any stall would have ended.
+        let state_before = entry.state.load(Relaxed);
+        let is_overdue = millis(now + HOLDER_PROBE_TIMEOUT) >= entry.first_probe_ms.load(Relaxed) + millis(STALL_LIMIT);
+        let asks_all = state_before == HOLDER_OVERDUE || !self.may_have(ip, &entry.by);
+        let (state, pause) = match state_before {
+            _ if asks_all => (HOLDER_SILENT, HOLDER_REACHABLE_TIME),
+            HOLDER_ASKED if is_overdue => (HOLDER_OVERDUE, HOLDER_PROBE_TIMEOUT),
+            _ => (HOLDER_ASKED, HOLDER_PROBE_TIMEOUT),
+        };
+
         entry.probe_due_ms.compare_exchange(due, millis(now + pause), Relaxed, Relaxed).ok()?;
         entry.state.store(state, Relaxed);
+        if state_before != HOLDER_ASKED {
+            entry.first_probe_ms.store(millis(now), Relaxed);
+        }
 
         let mut places = self.places(ip);
         places.retain(|place| asks_all || [entry.by.target, entry.announcer.target].contains(place));
@@ -232,7 +247,9 @@ type HolderEntries = BTreeMap<IpAddr, Arc<HolderEntry>>;
 /// The values of [`HolderEntry::state`].
 const HOLDER_CONFIRMED: u8 = 0;
 const HOLDER_ASKED: u8 = 1;
-const HOLDER_SILENT: u8 = 2;
+/// The holder has got its last probe.
+const HOLDER_OVERDUE: u8 = 2;
+const HOLDER_SILENT: u8 = 3;
 
 /// Its timer and its state change in place, so that a probe or an answer does not copy the table.
 #[derive(Debug)]
@@ -241,12 +258,20 @@ struct HolderEntry {
     /// Who has announced the address last. It differs from `by` if it was silent, and another candidate has answered.
     announcer: Neighbor,
     probe_due_ms: AtomicU64,
+    /// In [`HOLDER_ASKED`], when the first unanswered probe was sent.
+    first_probe_ms: AtomicU64,
     state: AtomicU8,
 }
 
 impl HolderEntry {
     fn new(by: Neighbor, announcer: Neighbor) -> Arc<HolderEntry> {
-        Arc::new(HolderEntry { by, announcer, probe_due_ms: AtomicU64::new(0), state: AtomicU8::new(HOLDER_CONFIRMED) })
+        Arc::new(HolderEntry {
+            by,
+            announcer,
+            probe_due_ms: AtomicU64::new(0),
+            first_probe_ms: AtomicU64::new(0),
+            state: AtomicU8::new(HOLDER_CONFIRMED),
+        })
     }
 }
 

@@ -1,6 +1,7 @@
 //! The backends of a service, and the load-balancing algorithms.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -66,6 +67,10 @@ impl BackendHealth {
         self == BackendHealth::Ready && weight > 0
     }
 }
+
+/// How long a node's answers may be overdue before it counts as failed: a stall of 6 s, as in a VM's snapshot, a second
+/// until the next probe, and time for its answer.
+pub const STALL_LIMIT: Duration = Duration::from_millis(7500);
 
 /// How long another host has been unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

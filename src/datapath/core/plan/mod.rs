@@ -47,7 +47,7 @@ use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
 pub use self::allowed::{AddressHolders, AllowedAddressTable};
-pub use self::backend::{BackendHealth, HostOutage, Scheduler, VipBackend};
+pub use self::backend::{BackendHealth, HostOutage, STALL_LIMIT, Scheduler, VipBackend};
 pub use self::deny_list::EgressDenyList;
 pub use self::endpoints::{ForwardingTables, PlannedEndpoint};
 pub use self::policy::{EndpointTags, NetworkTags, PlannedPolicy};

@@ -158,7 +158,10 @@ fn the_router_asks_the_holder_again_after_30_seconds_and_then_all_candidates() {
         let mut lab = lab();
         lab.port(A, &mut announcements(a().mac, ip)[0]);
 
-        for (seconds, asked) in [(29, &[][..]), (1, &all[..1]), (0, &[]), (1, &all), (29, &[]), (1, &all[..1])] {
+        let (nobody, holder) = (&[][..], &all[..1]);
+        let first = [(29, nobody), (1, holder), (0, nobody)];
+        let later = [(1, &all[..]), (29, nobody), (1, holder)];
+        for (seconds, asked) in first.into_iter().chain([(1, holder); 7]).chain(later) {
             let places: Vec<_> = probes_after(&mut lab, seconds, ip).iter().map(|probe| probe.target).collect();
             assert_eq!(places, asked, "{ip}");
         }
@@ -194,9 +197,10 @@ fn a_former_holder_gets_the_traffic_only_while_the_last_announcer_is_silent() {
         lab.port(A, &mut from_a.clone());
         lab.vtep(member(), &mut from_remote.clone());
 
-        // A misses a probe.
-        probes_after(&mut lab, 30, ip);
-        probes_after(&mut lab, 1, ip);
+        // A misses its probes for longer than a stall.
+        for seconds in [30, 7, 1] {
+            probes_after(&mut lab, seconds, ip);
+        }
         lab.port(C, &mut from_c.clone());
         lab.vtep(member(), &mut from_remote.clone());
         lab.now += Duration::from_secs(30);
@@ -207,6 +211,36 @@ fn a_former_holder_gets_the_traffic_only_while_the_last_announcer_is_silent() {
         lab.port(A, &mut from_a.clone());
         lab.port(C, &mut from_c.clone());
         assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(at_a), "{ip}");
+    }
+}
+
+#[test]
+fn a_stall_of_the_holder_never_gives_the_address_to_a_former_holder() {
+    const STALL: Duration = Duration::from_secs(6);
+    // The milliseconds between packets: a stream, TCP's retransmissions, and a client that pauses.
+    let clients: [&[u64]; 3] = [&[100; 90], &[200, 400, 800, 1600, 3200, 6400], &[5900, 200, 60_000]];
+
+    for ip in floating() {
+        for pauses in clients {
+            let mut lab = lab();
+            let [from_a, from_c] = [a(), c()].map(|host| answer_to_router(&lab, host.mac, ip));
+            lab.port(A, &mut announcements(a().mac, ip)[0]);
+
+            // The stall begins just as a probe is due, and loses all probes. C is always the first to answer.
+            probes_after(&mut lab, 30, ip);
+            let stall_end = lab.now + STALL;
+            for pause in pauses {
+                lab.now += Duration::from_millis(*pause);
+                let asked: Vec<_> = probes_after(&mut lab, 0, ip).iter().map(|probe| probe.target).collect();
+                if asked.contains(&ForwardTarget::Port(C)) {
+                    lab.port(C, &mut from_c.clone());
+                }
+                assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(ForwardTarget::Port(A)), "{pauses:?}");
+                if asked.contains(&ForwardTarget::Port(A)) && lab.now > stall_end {
+                    lab.port(A, &mut from_a.clone());
+                }
+            }
+        }
     }
 }
 
