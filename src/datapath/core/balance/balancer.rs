@@ -168,9 +168,18 @@ impl Balancer {
 
     /// The backend of a client's flow to a virtual IP, or to a host's published port.
     pub fn backend_of(&self, vni: Vni, protocol: u8, (client, called): SocketPair) -> Option<IpAddr> {
-        let (id, sender) = self.flows.find(&FlowTuple::between(vni, protocol, (client, called)))?;
-        let flow = self.flows.get(id).filter(|_| sender == FlowSide::Client)?;
+        let flow = self.flow_of_client(vni, protocol, (client, called))?;
         Some(flow.backend()).filter(|backend| *backend != called.ip())
+    }
+
+    /// The source and destination of a client's flow as its backend sees them.
+    pub(crate) fn ends_at_backend(&self, vni: Vni, protocol: u8, ends: SocketPair) -> Option<SocketPair> {
+        Some(self.flow_of_client(vni, protocol, ends)?.to_backend())
+    }
+
+    fn flow_of_client(&self, vni: Vni, protocol: u8, ends: SocketPair) -> Option<&ConntrackEntry> {
+        let (id, sender) = self.flows.find(&FlowTuple::between(vni, protocol, ends))?;
+        self.flows.get(id).filter(|_| sender == FlowSide::Client)
     }
 
     /// The state of a virtual IP. From now on, [`Balancer::replan`] looks for its changes.

@@ -77,8 +77,8 @@ pub struct SharedFlowState {
     /// The limit is the host's, but each shard can always have a sixteenth of it.
     total: Arc<AtomicUsize>,
     pub(super) by_backend: HostBackendLoads,
-    /// The live UDP flows of egress NAT. Only the common shard writes them.
-    pub(crate) udp_egress: SharedFlowKeys,
+    /// The UDP flows of egress and ingress NAT, and of return paths. Only the common shard writes them.
+    pub(crate) udp_nat_flows: SharedFlowKeys,
 }
 
 pub(super) struct Conntrack {

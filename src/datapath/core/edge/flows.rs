@@ -144,7 +144,9 @@ pub struct NatTable {
     /// UDP flows that were evicted while they were in use.
     pub(crate) evicted_in_use: u64,
     /// `None` with one worker.
-    udp_egress: Option<SharedFlowKeys>,
+    udp_flows: Option<SharedFlowKeys>,
+    /// The further key in `udp_flows` of each ingress flow to a virtual IP: the one that its backend's replies have.
+    backend_keys: SeededMap<EdgeFlowId, FlowKey>,
 }
 
 impl NatTable {
@@ -163,25 +165,32 @@ impl NatTable {
             stats: NatStats::default(),
             eviction: EvictionOrder::default(),
             evicted_in_use: 0,
-            udp_egress: None,
+            udp_flows: None,
+            backend_keys: map::map(seed),
         }
     }
 
-    /// Shares the keys of live UDP egress flows with other shards' tables. Call this before the first flow.
-    pub(crate) fn share_udp_egress(&mut self, keys: SharedFlowKeys) {
-        self.udp_egress = Some(keys);
+    /// Shares the keys of live UDP flows with other shards' tables. Call this before the first flow.
+    pub(crate) fn share_udp_flows(&mut self, keys: SharedFlowKeys) {
+        self.udp_flows = Some(keys);
     }
 
-    /// Whether any shard's table has a live UDP egress flow with this key. Takes a lock.
-    pub(crate) fn is_shared_udp_egress(&self, flow_key: &FlowKey) -> bool {
-        self.udp_egress.as_ref().is_some_and(|keys| keys.contains(flow_key))
+    /// Whether any shard has shared a UDP flow with this key. Takes a lock if none has.
+    pub(crate) fn is_shared_udp_flow(&mut self, flow_key: &FlowKey) -> bool {
+        self.udp_flows.as_mut().is_some_and(|keys| keys.contains(flow_key))
     }
 
-    /// The shared set, if a flow of this kind belongs in it.
-    fn shared_keys(&self, flow: EdgeFlowId, flow_key: &FlowKey) -> Option<&SharedFlowKeys> {
-        self.udp_egress
-            .as_ref()
-            .filter(|_| flow_key.protocol == protocol::UDP && flow.direction() == NatDirection::Egress)
+    /// Shares the key that an ingress flow has at its backend, in place of that at an earlier backend.
+    pub(crate) fn share_backend_key(&mut self, flow: EdgeFlowId, at_backend: FlowKey) {
+        let Some(keys) = self.udp_flows.as_ref().filter(|_| at_backend.protocol == protocol::UDP) else { return };
+        if !self.entries.contains_key(&flow) {
+            return;
+        }
+
+        keys.insert(at_backend);
+        if let Some(earlier) = self.backend_keys.insert(flow, at_backend) {
+            keys.remove(&earlier);
+        }
     }
 
     /// Handles the exit of the edge process. Returns the TCP connections that are lost. All other flows are removed,
@@ -401,7 +410,7 @@ impl NatTable {
         }
         self.entries.insert(flow, entry);
         self.by_ends.insert(flow_key, flow);
-        if let Some(keys) = self.shared_keys(flow, &flow_key) {
+        if let Some(keys) = self.udp_flows.as_ref().filter(|_| flow_key.protocol == protocol::UDP) {
             keys.insert(flow_key);
         }
 
@@ -503,8 +512,11 @@ impl NatTable {
     }
 
     fn release_live(&mut self, flow: EdgeFlowId, flow_key: &FlowKey) {
-        if let Some(keys) = self.shared_keys(flow, flow_key) {
+        if let Some(keys) = self.udp_flows.as_ref().filter(|_| flow_key.protocol == protocol::UDP) {
             keys.remove(flow_key);
+            if let Some(at_backend) = self.backend_keys.remove(&flow) {
+                keys.remove(&at_backend);
+            }
         }
         self.stats.open -= u64::from(flow_key.is_connection());
         let begun = flow.direction();

@@ -17,7 +17,7 @@ use crate::core::Now;
 use crate::core::collections::map::{self, SeededMap};
 use crate::core::conntrack::{
     ConntrackTimeouts, EvictionOrder, FlowKey, FlowKind, FlowRank, FlowSide, PacketCount, RoomRequest, SavePriority,
-    SaveRank, TcpPhase, TcpSegment, TcpState, select_for_checkpoint,
+    SaveRank, SharedFlowKeys, TcpPhase, TcpSegment, TcpState, select_for_checkpoint,
 };
 use crate::core::limits::bounds;
 use crate::core::limits::purge::PurgeSchedule;
@@ -113,6 +113,8 @@ pub struct ReturnPaths<V> {
     pub(crate) refused: u64,
     /// UDP flows that were evicted while they were in use.
     pub(crate) evicted_in_use: u64,
+    /// Where other shards find the keys of the UDP paths, if they need to.
+    udp_flows: Option<SharedFlowKeys>,
 }
 
 impl<V: Copy + Eq + Hash> ReturnPaths<V> {
@@ -133,7 +135,18 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
             opened: 0,
             refused: 0,
             evicted_in_use: 0,
+            udp_flows: None,
         }
+    }
+
+    /// Shares the keys of the UDP paths with other shards. Call this before the first path.
+    pub(crate) fn share_udp_flows(&mut self, keys: SharedFlowKeys) {
+        self.udp_flows = Some(keys);
+    }
+
+    /// The shared set, if a path of this protocol belongs in it.
+    fn shared_keys(&self, flow_key: &FlowKey) -> Option<&SharedFlowKeys> {
+        self.udp_flows.as_ref().filter(|_| flow_key.protocol == protocol::UDP)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -294,6 +307,9 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         self.paths.insert(flow_key, path);
         self.by_client.insert((client_of(&flow_key), flow_key.inside));
         *self.per_container.entry(flow_key.container()).or_default() += 1;
+        if let Some(keys) = self.shared_keys(&flow_key) {
+            keys.insert(flow_key);
+        }
     }
 
     /// Removes a path to make room for this flow. `false` if all must stay.
@@ -363,6 +379,9 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
             self.eviction.on_removed(path.rank(flow_key));
             count_down(&mut self.per_container, &flow_key.container());
             self.by_client.remove(&(client_of(flow_key), flow_key.inside));
+            if let Some(keys) = self.shared_keys(flow_key) {
+                keys.remove(flow_key);
+            }
         }
     }
 

@@ -128,7 +128,7 @@ impl Switch {
         // With one seed, all shards would begin with the same backend.
         let mut switch = Switch::new(seed ^ shard.index() as u64);
         switch.inside.shard = shard;
-        switch.outside.share(&flows.udp_egress, seed);
+        switch.outside.share(flows.udp_nat_flows.clone(), seed);
         switch.inside.balancer.share_limit(flows);
         switch.inside.fdb.updates = Some(Vec::new());
         switch

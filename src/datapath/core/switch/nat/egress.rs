@@ -18,6 +18,7 @@ use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::core::switch::icmp::{self, IcmpError, is_link_local};
 use crate::wire::frame::protocol;
+use crate::wire::vxlan::Vni;
 
 impl Nat<'_> {
     /// Decides about a container's packet to an address outside its network: makes a router's checks, and passes TCP,
@@ -90,7 +91,7 @@ impl Nat<'_> {
     /// The service behind the published port that a packet goes to, if this shard can send it there directly, and not
     /// through the edge process.
     #[inline]
-    fn direct_target(&self, packet: &OutboundPacket) -> Option<IngressTarget> {
+    fn direct_target(&mut self, packet: &OutboundPacket) -> Option<IngressTarget> {
         let OutboundPacket { arrival, egress, ref flow_key, .. } = *packet;
         let target = egress.binding(flow_key.outside, flow_key.protocol)?;
         let is_same_network = target.vni == arrival.network.vni;
@@ -106,7 +107,7 @@ impl Nat<'_> {
         if !is_same_network && self.inside.defers_to_common() {
             return None;
         }
-        if self.stays_in_egress(flow_key) { None } else { Some(target) }
+        if self.has_nat_flow(flow_key) || self.is_reply_to_client(packet, target.vni) { None } else { Some(target) }
     }
 
     /// Handles a container's packet to an outside address. It normally goes to the edge process, which proxies it
@@ -160,20 +161,50 @@ impl Nat<'_> {
         self.open(packet, frame)
     }
 
-    /// Whether a flow to a published port has an egress NAT entry: it began before this host had heard of the port,
-    /// or of the other host's address. On the direct path, its server would see another client.
+    /// Whether a packet to a published port belongs to a flow of the edge process. An egress flow may have begun before
+    /// this host had heard of the port, or of the other host's address. On the direct path, its server would see
+    /// another client.
     ///
-    /// Only the common shard has these entries. For TCP, another shard answers `false`: its balancer refuses a
+    /// Only the common shard has these flows. For TCP, another shard answers `false`: its balancer refuses a
     /// segment in mid-stream, and the caller then defers. But any datagram can open a flow, so for UDP the shard asks
-    /// the shared set first. Established direct flows never reach that lock.
-    fn stays_in_egress(&self, flow_key: &FlowKey) -> bool {
+    /// the shared set first, which also has the flows of `is_reply_to_client`. Established direct flows never reach
+    /// that set's lock.
+    fn has_nat_flow(&mut self, flow_key: &FlowKey) -> bool {
         let FlowKey { vni, protocol, inside, outside } = *flow_key;
         if !self.inside.defers_to_common() {
             return self.outside.flows.is_live(flow_key);
         }
         protocol == protocol::UDP
             && self.inside.balancer.backend_of(vni, protocol, (inside, outside)).is_none()
-            && self.outside.flows.is_shared_udp_egress(flow_key)
+            && self.outside.flows.is_shared_udp_flow(flow_key)
+    }
+
+    /// Whether a packet that looks like a call to a published port of the network `target_vni` is a server's reply. A
+    /// client on Docker's bridge has its host's address, and its source port may happen to be published.
+    fn is_reply_to_client(&mut self, packet: &OutboundPacket, target_vni: Vni) -> bool {
+        let OutboundPacket { arrival, ref flow_key, segment, .. } = *packet;
+        let FlowKey { vni, protocol, inside, outside } = *flow_key;
+        let balancer = &self.inside.balancer;
+
+        // Nearly all calls end at the first check. But a SIP server, for example, calls from its published port too.
+        if !arrival.network.published.contains(inside.ip(), protocol, inside.port())
+            || balancer.backend_of(target_vni, protocol, (inside, outside)).is_some()
+        {
+            return false;
+        }
+        // Only a SYN begins a call. Anything else needs NAT, also after the close, or if a crash has lost its path.
+        if protocol == protocol::TCP {
+            return segment.is_none_or(|segment| !segment.opens());
+        }
+
+        // The client has entered at another host, or here by way of a virtual IP.
+        let is_reply = self.outside.remote_clients.is_live(flow_key, self.now)
+            || balancer.has_open_flow(vni, protocol, (inside, outside), self.now);
+        if !is_reply {
+            // An expired path stays in the shared set until a purge, and would keep the call from its own shard.
+            self.outside.remote_clients.forget(flow_key);
+        }
+        is_reply
     }
 
     /// Whether a container's segment may belong to an ingress connection that is older than this daemon. UDP clients

@@ -172,9 +172,19 @@ impl Nat<'_> {
 
         if let Some(client) = self.outside.flows.udp_client(flow) {
             client.reported_backend = Some(backend);
+            self.share_backend_key(flow, flow_key);
         }
         let at = IngressMapping { client: flow_key.outside, service: container(flow_key), backend };
         self.outside.orders.push(EdgeOrder::Placed { flow, at });
+    }
+
+    /// Lets other shards recognize the replies to an external UDP client of a virtual IP. They come from the backend's
+    /// own address, so the flow's key does not match them.
+    pub(super) fn share_backend_key(&mut self, flow: EdgeFlowId, flow_key: &FlowKey) {
+        let FlowKey { vni, protocol, inside, outside } = *flow_key;
+        if let Some((client, backend)) = self.inside.balancer.ends_at_backend(vni, protocol, (outside, inside)) {
+            self.outside.flows.share_backend_key(flow, FlowKey { vni, protocol, inside: backend, outside: client });
+        }
     }
 
     /// Forwards a packet from outside to a container or a virtual IP. The packet already has the

@@ -130,6 +130,7 @@ impl Nat<'_> {
         let backend = self.saved_udp_backend(&flow_key).unwrap_or(backend);
         if backend != service.at.ip() {
             self.inside.balancer.adopt(vni, protocol, (client, service.at), backend, self.now);
+            self.share_backend_key(flow, &flow_key);
         }
     }
 

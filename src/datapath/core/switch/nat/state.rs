@@ -96,10 +96,11 @@ impl NatState {
         }
     }
 
-    /// Makes this the state of one among several shards, which all get the same `udp_egress`.
-    pub(crate) fn share(&mut self, udp_egress: &SharedFlowKeys, seed: u64) {
-        udp_egress.seed(seed);
-        self.flows.share_udp_egress(udp_egress.clone());
+    /// Makes this the state of one among several shards, which all get the same `udp_flows`.
+    pub(crate) fn share(&mut self, mut udp_flows: SharedFlowKeys, seed: u64) {
+        udp_flows.seed(seed);
+        self.remote_clients.share_udp_flows(udp_flows.clone());
+        self.flows.share_udp_flows(udp_flows);
     }
 
     /// Applies a new plan.

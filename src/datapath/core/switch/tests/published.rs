@@ -14,6 +14,7 @@ use crate::wire::quote::Quote;
 use crate::wire::testing::{Packet, Sum, flag};
 
 mod backends;
+mod member_clients;
 mod moved_hosts;
 mod restarts;
 mod shared_ports;
