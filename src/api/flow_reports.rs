@@ -71,6 +71,9 @@ pub struct RefusingRule {
     /// Whether the rule is a dry run, so the packets pass.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// Whether the server's ingress rules refuse the connection, and not the client's egress rules.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ingress: bool,
 }
 
 /// The workloads of both ends. A workload is a service, or else a service of Compose as `project-service`. Other

@@ -140,8 +140,8 @@ impl Advisor {
         let host = destination_name_or_address(report);
         let shown_host = self.name_in_hosts_file(&host);
 
-        // No `--allow` overrides a deny rule.
-        if let Some(remedy) = denying_rule(report) {
+        // No `--allow` overrides the server's rules, or a deny rule.
+        if let Some(remedy) = refusing_ingress_rule(report).or_else(|| denying_rule(report)) {
             return connection_refusal(shown_host, protocol, port, remedy);
         }
         let Some(ports) = ports_without_allow_rule(report, protocol, port) else {
@@ -403,6 +403,16 @@ fn denying_rule(FlowReport { refusal, .. }: &FlowReport) -> Option<Remedy> {
     // The text begins with the rule's subject, whose name is random.
     let rule = refusal.rule.as_ref().filter(|_| refusal.rule_id.is_some())?.rsplit(": ").next()?;
     Some(Remedy::Reason(format!("the rule \"{rule}\" blocks it")))
+}
+
+/// Names the server's rule that has refused a connection. An allowlist has no single such rule, so the reason then says
+/// how to list them.
+fn refusing_ingress_rule(FlowReport { refusal, .. }: &FlowReport) -> Option<Remedy> {
+    let rule = refusal.rule.as_ref().filter(|_| refusal.ingress && !refusal.dry_run)?;
+    Some(Remedy::Reason(match refusal.rule_id {
+        Some(_) => format!("the server's ingress rule \"{rule}\" blocks it"),
+        None => format!("the server's ingress rules block it ({rule}): see `vxmesh policy ls`"),
+    }))
 }
 
 fn missing_server_name(call: Call) -> Remedy {

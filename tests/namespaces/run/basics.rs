@@ -374,6 +374,15 @@ fn a_command_joins_a_network_of_the_hosts_daemon() {
     assert_eq!((&*open.out, &*open.err), ("hello\nhello\n", ""));
     let limited = run(&["--allow", "db:80"]);
     assert!(limited.out == "hello\n" && limited.err.contains("add: --allow db:81\n"), "{limited:?}");
+
+    // No option of `run` opens what the server's rules close.
+    host.ok("policy deny --ingress db any:81");
+    let denied = run(&[]);
+    assert!(denied.err.contains("the server's ingress rule \"db: deny "), "{denied:?}");
+    host.ok("policy allow --ingress db api:80");
+    let unlisted = run(&["--allow", "db"]);
+    assert!(unlisted.err.contains("the server's ingress rules block it (no rule allows it)"), "{unlisted:?}");
+    assert!(!unlisted.err.contains("--allow"), "{unlisted:?}");
     assert_eq!(host.endpoints().len(), 1);
 }
 

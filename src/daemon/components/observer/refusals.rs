@@ -8,6 +8,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use vxmesh_datapath::core::connections::Denial;
+use vxmesh_datapath::core::policy::Direction;
 
 use crate::api::{Fate, FlowReport, LinkReport, PartyKind, RefusingRule, Verdict};
 
@@ -41,10 +42,17 @@ fn refusing_rule(denial: Denial, text: String) -> Arc<RefusingRule> {
         rule: Some(text),
         rule_id: denial.rule().map(|id| id.to_string()),
         dry_run: denial.dry_run,
+        ingress: denial.direction == Direction::Ingress,
     })
 }
 
 pub(in crate::daemon) fn join_refused_flows(flows: &mut Vec<FlowReport>) {
+    let is_of_server = |report: &FlowReport| report.flow.traffic_direction == "INGRESS";
+    // Hosts up to 0.8 do not tell a rule's direction, and the client's line would not show it.
+    for report in flows.iter_mut().filter(|report| is_of_server(report)) {
+        report.refusal.ingress = report.refusal.rule.is_some();
+    }
+
     join(
         flows,
         |FlowReport { flow, .. }: &FlowReport| {
@@ -52,7 +60,7 @@ pub(in crate::daemon) fn join_refused_flows(flows: &mut Vec<FlowReport>) {
             let server = flow.ip.backend.unwrap_or(flow.ip.destination);
             Some((flow.ip.source, ports.source_port, server, protocol.clone()))
         },
-        |report| report.flow.traffic_direction == "INGRESS",
+        is_of_server,
         |report| (&mut report.flow.fate, &mut report.refusal),
     );
 }
