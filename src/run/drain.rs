@@ -54,7 +54,7 @@ pub(super) struct Drain<'a> {
 }
 
 pub(super) struct DrainOutcome {
-    /// A sentence on the large backlogs that were not delivered. They fail the run.
+    /// A sentence on the large backlogs that the peers have not acknowledged. They fail the run.
     pub(super) loss: Option<String>,
     /// A sentence on the small ones.
     pub(super) warning: Option<String>,
@@ -121,9 +121,8 @@ impl Drain<'_> {
 
         self.relays.reset_unfinished();
         let (small, large): (Vec<_>, Vec<_>) = backlogs.into_iter().partition(is_small);
-        let loss = describe_undelivered(&large).map(|what| format!("{what}: {}", self.remedy(signal)));
-        let warning = describe_undelivered(&small)
-            .map(|what| format!("warning: {what}: unless the command gave up on them, send them again"));
+        let loss = describe_unacknowledged(&large).map(|what| format!("{what}: {}", self.remedy(signal)));
+        let warning = describe_unacknowledged(&small).map(|what| format!("warning: {what}: they may still arrive"));
         DrainOutcome { loss, warning, failure, signal }
     }
 
@@ -159,11 +158,11 @@ impl Drain<'_> {
 
     fn remedy(&self, signal: Option<i32>) -> &'static str {
         if self.is_interrupted || signal.is_some() {
-            "a signal interrupted the transfer, so send the data again"
+            "a signal interrupted the transfer, so check what has arrived"
         } else if self.has_command_failed {
-            "the command failed before the transfer finished, so send the data again"
+            "the command failed before the transfer finished, so check what has arrived"
         } else {
-            "the transfer stalled; check the server and the network, then send the data again"
+            "the transfer stalled, so check the server, the network and what has arrived"
         }
     }
 }
@@ -189,7 +188,7 @@ fn stall_timeout(backlogs: &[ConnectionBacklog]) -> Duration {
 }
 
 /// `None` if only FINs are left.
-fn describe_undelivered(backlogs: &[ConnectionBacklog]) -> Option<String> {
+fn describe_unacknowledged(backlogs: &[ConnectionBacklog]) -> Option<String> {
     let peers: BTreeSet<String> = backlogs.iter().filter(|it| it.bytes > 0).map(|it| it.peer.to_string()).collect();
     if peers.is_empty() {
         return None;
@@ -199,7 +198,7 @@ fn describe_undelivered(backlogs: &[ConnectionBacklog]) -> Option<String> {
     if peers.len() > MAX_NAMED_PEERS {
         named += &format!(" and {} more", peers.len() - MAX_NAMED_PEERS);
     }
-    Some(format!("about {} bytes were not delivered to {named}", total_bytes(backlogs)))
+    Some(format!("about {} bytes to {named} are not acknowledged yet", total_bytes(backlogs)))
 }
 
 /// What a socket in the command's namespace holds of the command's bytes.

@@ -398,8 +398,8 @@ fn new_network_namespace() -> anyhow::Result<Namespace> {
     Ok(namespace)
 }
 
-/// Prints what was refused or not delivered. A failure is only printed, so that `run` can still exit with the command's
-/// status.
+/// Prints what was refused or not acknowledged. A failure is only printed, so that `run` can still exit with the
+/// command's status.
 fn print_summary(summary: &Summary, drained: &DrainOutcome, own_daemon: Option<&OwnDaemon>) {
     summary::print(&summary.lines);
     summary::print(drained.warning.as_slice());

@@ -105,7 +105,7 @@ impl Upload {
         let (status, message) = self.status_and_message();
         let port = self.server.local_addr().unwrap().port();
         assert_eq!(status, Some(125), "{message}");
-        for part in ["bytes were not delivered to ", &format!(":{port}"), cause] {
+        for part in [" are not acknowledged yet: ", &format!(":{port}"), cause] {
             assert!(message.contains(part), "{part}: {message}");
         }
 

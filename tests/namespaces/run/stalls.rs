@@ -50,7 +50,8 @@ fn a_small_request_that_is_never_acknowledged_is_only_a_warning() {
     let output = run.wait_with_output().unwrap();
     let message = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{message}");
-    assert!(message.contains("warning: about 517 bytes were not delivered to 203.0.113.5:9"), "{message}");
+    let warning = "warning: about 517 bytes to 203.0.113.5:9 are not acknowledged yet: they may still arrive\n";
+    assert!(message.contains(warning), "{message}");
 }
 
 #[test]
