@@ -82,14 +82,14 @@ fn a_backend_has_its_services_rules_from_its_first_packet_and_after_each_restart
     host.run(&format!("{CREATE_SERVICE}; vxmesh policy allow service:web 192.0.2.99"));
     let probe = "ping -c 1 -w 1 192.0.2.254 >/dev/null && echo open || echo closed; exec web 2>/dev/null";
     host.run("docker export $(docker create busybox) | docker import - doomed");
-    host.run(&format!("{RUN} --name one --restart always doomed sh -c '{probe}'"));
+    host.run(&format!("{RUN} --name one --label vxmesh.allow=host:8123 --restart always doomed sh -c '{probe}'"));
     wait_published(&underlay, host);
 
     host.kill_vxmesh();
     host.start_vxmesh();
     wait_published(&underlay, host);
 
-    // Without its image, nothing tells any more whose label it is. Docker removes no image of a running container.
+    // Without its image, only the daemon knows whose the labels are. Docker removes no image of a running container.
     host.run("docker stop -t 0 one");
     remove_image(host, "doomed");
     host.run("docker start one");
@@ -100,12 +100,17 @@ fn a_backend_has_its_services_rules_from_its_first_packet_and_after_each_restart
     wait_published(&underlay, host);
     assert_eq!(host.run("docker logs one"), "closed\nclosed\nclosed");
 
-    // One that has never run must not start without the rules.
+    // Those whose image the daemon has never seen must not start without their rules.
+    host.stop_vxmesh();
     host.run("docker export $(docker create busybox) | docker import - doomed");
     host.run(&format!("{} --name two doomed sh -c '{probe}'", RUN.replace("run --detach", "create")));
+    host.run("docker create --name three --network shop --label vxmesh.allow=host:8123 doomed web");
     remove_image(host, "doomed");
-    host.run("docker start two");
-    host.wait_problem("labels_refused", &["two", "its image was removed"]);
+    host.start_vxmesh();
+    host.run("docker start two three");
+    for name in ["two", "three"] {
+        host.wait_problem("labels_refused", &[name, "its image was removed", "recreate the container"]);
+    }
     eventually(host, "docker logs two | grep closed");
 }
 
@@ -124,13 +129,17 @@ fn only_a_containers_own_label_joins_and_status_explains_the_rest() {
     host.wait_problem("label_of_image", &["container web"]);
     host.run(&format!("{CREATE_SERVICE} 2>&1 | grep 'web is already the name of endpoint web'"));
 
-    // It also keeps its traffic when its image is gone.
+    // An heir also keeps its traffic when its image is gone, whether the daemon has seen that or not.
     host.run("docker stop -t 0 web heir");
+    host.stop_vxmesh();
+    host.run("docker create --name unseen --network shop labelled");
     remove_image(host, "labelled");
-    host.run("docker start web");
-    host.wait_problem("label_image_removed", &["container web"]);
-    eventually(host, "docker exec web ping -c 1 -w 1 shell");
-    host.run("docker rm --force web heir; docker commit one labelled");
+    host.start_vxmesh();
+    host.run("docker start web unseen");
+    host.wait_problem("label_of_image", &["container web"]);
+    host.wait_problem("label_image_removed", &["container unseen"]);
+    eventually(host, "docker exec web ping -c 1 -w 1 shell && docker exec unseen ping -c 1 -w 1 shell");
+    host.run("docker rm --force web heir unseen; docker commit one labelled");
     host.run("docker run --detach --name heir --network shop labelled");
 
     let create = advised_command(host, "label_service_missing", "vxmesh service create");
@@ -216,7 +225,51 @@ fn beside_a_bridge_status_reports_only_a_backends_udp_ports() {
 }
 
 mod long {
+    use serde_json::json;
+
     use super::*;
+    use crate::neighbours::boot;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn an_allowlist_and_a_backend_work_after_compose_has_built_again_and_the_host_has_booted() {
+        need!(engines::can_run());
+        need!(engines::has_current_docker());
+        need!(engines::has_compose());
+        let underlay = Underlay::new();
+        let host = &mut docker_host(&underlay, Docker::Current);
+        host.run(&format!("{CREATE_SERVICE}; vxmesh policy allow network:shop 192.0.2.99"));
+        let file = json!({
+            "networks": { "shop": { "external": true } },
+            "services": { "app": {
+                "build": ".", "restart": "always", "stop_grace_period": "0s", "networks": ["shop"],
+                "labels": { "vxmesh.service": "web", "vxmesh.allow": "db:80" },
+            } },
+        });
+        host.run(&format!("mkdir -p /root/shop; cd /root/shop; echo '{file}' >compose.yaml"));
+        host.run(r#"printf 'FROM busybox\nCMD ["web"]\n' >/root/shop/Dockerfile"#);
+        for name in ["db", "secret"] {
+            host.run(&format!("docker run --detach --restart always --name {name} --network shop busybox web"));
+        }
+
+        // The hosts have no buildx.
+        let up = format!("cd /root/shop; DOCKER_BUILDKIT=0 {} up --detach --build 2>&1", host.compose());
+        host.run(&up);
+        host.run(&up);
+        wait_published(&underlay, host);
+        // `always` starts it at the boot all the same.
+        let image = host.api("/containers/shop-app-1/json")["Image"].as_str().unwrap().to_owned();
+        host.run(&format!(
+            "docker stop shop-app-1; docker rmi --force {image} || true; ! docker image inspect {image}"
+        ));
+
+        boot(host);
+
+        wait_published(&underlay, host);
+        eventually(host, "docker exec shop-app-1 get db | grep .");
+        host.run("docker exec secret get 127.0.0.1 | grep .; ! docker exec shop-app-1 get secret | grep .");
+        eventually(host, "vxmesh status --check");
+    }
 
     #[test]
     #[ignore = "tests/long runs it"]

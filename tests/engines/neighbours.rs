@@ -58,11 +58,22 @@ fn since_docker_28_a_label_or_a_rule_takes_the_bridge_only_from_its_own_containe
     host.run(&format!("{RUN} --name joining --network other busybox web; docker network connect shop joining"));
     assert!(has_bridge(host, "joining"));
 
+    // An internal network brings its rules after the Join that decides, and has no gateway to replace the bridge.
+    host.run("vxmesh network create zback --internal; vxmesh network create zruled --internal");
+    eventually(host, "docker network inspect zback zruled");
+    host.run("vxmesh policy allow network:zruled 192.0.2.99");
+    let seconds = [("free", "zback"), ("by-option", "name=zback,driver-opt=allow=any"), ("by-network", "zruled")];
+    for (name, second) in seconds {
+        host.run(&format!("{RUN} --name {name} --network shop --network {second} busybox web"));
+    }
+    assert_eq!(["by-option", "by-network"].map(|name| has_bridge(host, name)), [false, false]);
+    eventually(host, "test $(vxmesh endpoint ls | grep -cw free) = 2");
+
     // dockerd answers only after it has started them all.
     eventually(host, "test $(docker logs ruled | wc -l) = 2");
     boot(host);
-    let all = ["early", "joining", "labelled", "ruled"];
-    assert_eq!(all.map(|name| has_bridge(host, name)), [true, true, false, false]);
+    assert_eq!(["early", "joining", "free"].map(|name| has_bridge(host, name)), [true; 3]);
+    assert_eq!(["labelled", "ruled", "by-option", "by-network"].map(|name| has_bridge(host, name)), [false; 4]);
     eventually(host, "test $(docker logs ruled | wc -l) = 3 && test $(docker logs labelled | wc -l) = 2");
     assert_eq!(host.run("docker logs labelled; docker logs --tail 2 ruled"), ["closed"; 4].join("\n"));
     host.run("! vxmesh status | grep bridge");

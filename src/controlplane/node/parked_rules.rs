@@ -246,12 +246,14 @@ impl NodeState {
 
     /// Whether a new container on a network may turn out to have rules, once its engine tells its id and its service.
     pub fn rules_depend_on_engine(&self, network: &Id) -> bool {
-        if !self.parked_keys(*network, [Id::FIRST, Id::LAST]).is_empty() {
-            return true;
-        }
-        self.tables.rule_sets().any(|(subject, _)| match subject {
-            Subject::Service(id) => self.tables.get_service(id).is_some_and(|service| service.is_on(network)),
-            _ => false,
+        !self.parked_keys(*network, [Id::FIRST, Id::LAST]).is_empty() || self.service_with_rules_on(network).is_some()
+    }
+
+    /// The name of a service that is on this network and has rules.
+    pub fn service_with_rules_on(&self, network: &Id) -> Option<&str> {
+        self.tables.rule_sets().find_map(|(subject, _)| match subject {
+            Subject::Service(id) => Some(self.tables.get_service(id).filter(|it| it.is_on(network))?.name.as_str()),
+            _ => None,
         })
     }
 

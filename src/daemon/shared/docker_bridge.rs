@@ -47,8 +47,8 @@ pub(in crate::daemon) fn bridged_endpoints(node: &NodeState) -> Vec<&EndpointRec
 }
 
 /// How a container gets back what it has lost with the bridge.
-pub(in crate::daemon) const REGAIN_BRIDGE: &str = "restart under Docker 28 or later, which tells containers apart; \
-    or, only to reach the host, use `--add-host NAME:host-gateway`";
+pub(in crate::daemon) const REGAIN_BRIDGE: &str = "restart the container, which helps from Docker 28 on, or once that \
+    neighbour has left the network; if it only needs the host, use `--add-host NAME:host-gateway`";
 
 /// Says which neighbour has cost a local endpoint's container Docker's bridge. A container has lost nothing if another
 /// network has its default route, or if it has got rules of its own since.

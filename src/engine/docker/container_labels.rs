@@ -1,7 +1,7 @@
 //! Applies a container's labels to its endpoints. Docker has started the container by then, so a wrong label cannot be
 //! refused: the container stays paused, and `status` says why.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::Deserialize;
 use vxmesh_controlplane::compact::CollectBTree;
@@ -15,6 +15,9 @@ use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::engine::labels;
 use crate::engine::settings::{EngineSettings, SettingSource, pairs};
 use crate::host::error::blocking;
+
+/// Compose keeps a container whose file has not changed.
+const RECREATE: &str = "recreate the container, as with `docker compose up -d --force-recreate`";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -69,7 +72,7 @@ impl DockerDriver {
         let mut problem = None;
 
         // Docker mixes an image's labels with the user's, but only the user may widen a container's access.
-        for key in self.widening_labels_of_image(container, &network).await.map_err(|e| e.to_string())? {
+        for key in self.widening_labels_of_image(container, &network).await? {
             accepted.remove(&key);
             problem = Some(codes::label_of_image(name, abridge(&key)));
         }
@@ -83,7 +86,9 @@ impl DockerDriver {
             ServiceLabel::ImageRemoved(service)
                 if self.control.would_get_service_rules(&endpoint, &network, &service) =>
             {
-                return Err(format!("its image was removed, so it cannot get the rules of service {service}"));
+                return Err(format!(
+                    "its image was removed, so it cannot get the rules of service {service}: {RECREATE}"
+                ));
             }
             ServiceLabel::ImageRemoved(_) => problem = Some(codes::label_image_removed(name)),
         }
@@ -103,20 +108,13 @@ impl DockerDriver {
 
     pub(super) async fn service_label(&self, container: &ContainerInspect) -> Result<ServiceLabel, String> {
         let Some(service) = service_of_label(&container.config.labels) else { return Ok(ServiceLabel::Unused) };
-        // Ask for the image only once: a later build or pull may remove it, and the container can still be restarted.
-        if self.known().own_service_labels.contains(&container.id) {
-            return Ok(ServiceLabel::Joins(service.clone()));
+        match self.labels_of_image(container).await {
+            Ok(Some(keys)) if keys.contains(SERVICE_LABEL) => Ok(ServiceLabel::OfImage),
+            Ok(Some(_)) => Ok(ServiceLabel::Joins(service.clone())),
+            _ if self.known().own_service_labels.contains(&container.id) => Ok(ServiceLabel::Joins(service.clone())),
+            Ok(None) => Ok(ServiceLabel::ImageRemoved(service.clone())),
+            Err(e) => Err(e.to_string()),
         }
-
-        match self.image_labels(&container.image).await {
-            Ok(image) if image.get(SERVICE_LABEL) == Some(service) => return Ok(ServiceLabel::OfImage),
-            Ok(_) => {}
-            Err(DockerApiError::Refused(404, _)) => return Ok(ServiceLabel::ImageRemoved(service.clone())),
-            Err(e) => return Err(e.to_string()),
-        }
-        self.known().own_service_labels.insert(container.id.clone());
-        self.store_labelled().await;
-        Ok(ServiceLabel::Joins(service.clone()))
     }
 
     /// The keys of the `allow` labels that a container has from its image, and that would open the host or what the
@@ -125,20 +123,16 @@ impl DockerDriver {
         &self,
         container: &ContainerInspect,
         network: &Id,
-    ) -> Result<Vec<String>, DockerApiError> {
-        let given = &container.config.labels;
-        // Most containers have no such label from any source, which saves asking dockerd for the image.
-        if !given.iter().any(|(key, value)| self.widens_access(key, value, network)) {
-            return Ok(Vec::new());
-        }
+    ) -> Result<Vec<String>, String> {
+        let labels = container.config.labels.iter();
+        let widening = labels.filter(|(key, value)| self.widens_access(key, value, network));
+        let mut widening: Vec<String> = widening.map(|(key, _)| key.clone()).collect();
+        let Some(first) = widening.first() else { return Ok(widening) };
 
-        let image = self.image_labels(&container.image).await?;
-        let mut widening = Vec::new();
-        for key in labels::allowed_by_image(given, &image) {
-            if self.widens_access(key, &given[key], network) {
-                widening.push(key.clone());
-            }
-        }
+        let Some(of_image) = self.labels_of_image(container).await.map_err(|e| e.to_string())? else {
+            return Err(format!("its image was removed, so the label {first} may be the image's: {RECREATE}"));
+        };
+        widening.retain(|key| of_image.contains(key));
         Ok(widening)
     }
 
@@ -147,9 +141,30 @@ impl DockerDriver {
         labels::is_allow(key) && (labels::opens_host(value) || self.control.network_has_rules(network))
     }
 
-    async fn image_labels(&self, image: &str) -> Result<BTreeMap<String, String>, DockerApiError> {
-        let image: ImageInspect = self.api.get(&format!("/images/{image}/json")).await?;
-        Ok(image.config.map(|config| config.labels).unwrap_or_default())
+    /// The keys of the settings and the service among a container's labels that are its image's. `None` if the image
+    /// was removed before it could be read.
+    ///
+    /// The answer is stored, because the container can outlive its image: Docker 29 removes that at each build.
+    pub(super) async fn labels_of_image(
+        &self,
+        container: &ContainerInspect,
+    ) -> Result<Option<BTreeSet<String>>, DockerApiError> {
+        if let Some(keys) = self.known().image_labels.get(&container.id) {
+            return Ok(Some(keys.clone()));
+        }
+
+        let image = match self.api.get::<ImageInspect>(&format!("/images/{}/json", container.image)).await {
+            Ok(image) => image.config.map(|config| config.labels).unwrap_or_default(),
+            Err(DockerApiError::Refused(404, _)) => return Ok(None),
+            Err(e) => return Err(e),
+        };
+        let inherited = container.config.labels.iter().filter(|(key, value)| image.get(*key) == Some(value));
+        let is_ours = |key: &String| key == SERVICE_LABEL || SettingSource::Label.setting(key).is_some();
+        let keys: BTreeSet<String> = inherited.map(|(key, _)| key.clone()).filter(is_ours).into_set();
+
+        self.known().image_labels.insert(container.id.clone(), keys.clone());
+        self.store_labelled().await;
+        Ok(Some(keys))
     }
 
     /// The containers with a problem, whose cause may pass: a full disk, or a member of an earlier version.

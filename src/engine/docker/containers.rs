@@ -150,6 +150,12 @@ impl DockerDriver {
         for joined in container.network_settings.networks.values() {
             self.sync_endpoint(&container, joined).await;
         }
+
+        // These need all of the container's endpoints described.
+        self.remember_if_plain(&container);
+        for joined in container.network_settings.networks.values() {
+            self.record_bridge_loss(&container, &joined.network, ids::endpoint(&joined.endpoint)).await;
+        }
         Some(container)
     }
 
@@ -171,9 +177,6 @@ impl DockerDriver {
                 self.known().label_problems.insert(endpoint, (container.id.clone(), problem));
             }
         }
-
-        self.remember_if_plain(container);
-        self.record_bridge_loss(container, &joined.network, endpoint).await;
     }
 
     /// Tells the daemon what dockerd knows of the container `name` at `endpoint`: its id, DNS names, service and health

@@ -113,6 +113,8 @@ pub(super) struct DockerEndpointSettings {
     pub(super) aliases: Option<Vec<String>>,
     #[serde(rename = "DNSNames")]
     pub(super) names: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) driver_opts: BTreeMap<String, String>,
     /// Since Docker 28.
     #[serde(default)]
     pub(super) gw_priority: i64,

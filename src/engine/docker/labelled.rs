@@ -108,7 +108,7 @@ pub(super) fn has_settings(labels: &BTreeMap<String, String>) -> bool {
 }
 
 /// dockerd lists a container's network as the user has typed it: by its name, or by the start of its id.
-fn lists_network(networks: &BTreeSet<String>, id: &str, name: &str) -> bool {
+pub(super) fn lists_network(networks: &BTreeSet<String>, id: &str, name: &str) -> bool {
     networks.iter().any(|network| network == name || id.starts_with(network.as_str()))
 }
 
@@ -182,24 +182,26 @@ impl DockerDriver {
         listed.iter().any(|container| container.may_join(id, name))
     }
 
-    /// A container's labels, if dockerd lists it. Blocks.
-    pub(super) fn labels_for_join(&self, id: &str) -> Option<BTreeMap<String, String>> {
-        Some(self.list_for_join(&[id.to_owned()]).ok()?.pop()?.labels)
+    /// A container's labels and the networks that it joins, if dockerd lists it. Blocks.
+    pub(super) fn labels_and_networks(&self, id: &str) -> Option<(BTreeMap<String, String>, BTreeSet<String>)> {
+        let container = self.list_for_join(&[id.to_owned()]).ok()?.pop()?;
+        let networks = container.next_networks();
+        Some((container.labels, networks))
     }
 
     /// The name of a container on a network that has settings, or is stopped with rules. `id` and `name` are Docker's.
-    pub(super) async fn neighbour_with_settings(&self, id: &str, name: &str) -> Option<String> {
+    pub(super) async fn neighbour_with_settings(&self, id: &str, name: &str) -> Result<Option<String>, DockerApiError> {
         let listed = match self.stopped_with_rules() {
-            Some(stopped) => list_containers(&self.api, &[self.labelled_ids(), stopped].concat()).await.ok()?,
+            Some(stopped) => list_containers(&self.api, &[self.labelled_ids(), stopped].concat()).await?,
             // Just after dockerd's start, the candidates are not known yet.
-            None => self.api.get(ALL_CONTAINERS_PATH).await.ok()?,
+            None => self.api.get(ALL_CONTAINERS_PATH).await?,
         };
         let has_parked_rules = |id: &str| self.control.read_node(|node, _| node.has_parked_rules(id));
         let neighbour = listed.iter().find(|container| {
             lists_network(&container.next_networks(), id, name)
                 && (has_settings(&container.labels) || has_parked_rules(&container.id))
-        })?;
-        Some(neighbour.names.first()?.trim_start_matches('/').to_owned())
+        });
+        Ok(neighbour.and_then(|it| it.names.first()).map(|name| name.trim_start_matches('/').to_owned()))
     }
 
     /// Asks dockerd, because no event tells when a stopped container is connected to another network. Blocks.
@@ -247,7 +249,13 @@ impl DockerDriver {
         let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
         let ids: BTreeSet<String> = listed.iter().map(|container| container.id.clone()).into_set();
         self.known().own_service_labels.retain(|id| ids.contains(id));
-        self.known().plain_labels.retain(|id| ids.contains(id));
+        self.known().plain_containers.retain(|id, _| ids.contains(id));
+        self.known().image_labels.retain(|id, _| ids.contains(id));
+        // A container that runs is inspected anyway. With one network, the list shows whether it is plain.
+        let unread = listed.iter().filter(|container| {
+            container.state != "running" && (has_settings(&container.labels) || container.next_networks().len() > 1)
+        });
+        tokio::spawn(self.clone().learn_settings(unread.map(|container| container.id.clone()).collect()));
         self.known().labelled = listed.into_iter().filter_map(ListedContainer::labelled).into_map();
         // Last, because Join then takes the keys of `labelled` for dockerd's ids.
         self.known().containers = Some(ids);
@@ -256,27 +264,48 @@ impl DockerDriver {
         while let Some(event) = events.next().await {
             let DockerEventActor { id, attributes } = event.actor;
             if event.action == "create" {
-                self.known().containers.get_or_insert_default().insert(id.clone());
+                self.note_creation(id, &attributes);
             } else {
-                self.known().containers.get_or_insert_default().remove(&id);
-                self.known().plain_labels.remove(&id);
-                self.control.forget_container(&id);
+                self.forget_container(&id);
                 self.note_removal(&attributes);
-            }
-
-            if !has_settings(&attributes) {
-                continue;
-            }
-            if event.action == "create" {
-                self.known().labelled.insert(id.clone(), None);
-                tokio::spawn(self.clone().find_networks(vec![id]));
-            } else {
-                self.known().labelled.remove(&id);
-                self.known().own_service_labels.remove(&id);
-                self.store_labelled_later();
             }
         }
         Ok(())
+    }
+
+    fn note_creation(self: &Arc<DockerDriver>, id: String, labels: &BTreeMap<String, String>) {
+        self.known().containers.get_or_insert_default().insert(id.clone());
+        if has_settings(labels) {
+            self.known().labelled.insert(id.clone(), None);
+            tokio::spawn(self.clone().find_networks(vec![id.clone()]));
+        }
+        tokio::spawn(self.clone().learn_settings(vec![id]));
+    }
+
+    fn forget_container(self: &Arc<DockerDriver>, id: &str) {
+        let was_stored = {
+            let mut known = self.known();
+            known.containers.get_or_insert_default().remove(id);
+            known.own_service_labels.remove(id);
+            known.image_labels.remove(id);
+            known.labelled.remove(id).is_some() | known.plain_containers.remove(id).is_some()
+        };
+        self.control.forget_container(id);
+        if was_stored {
+            self.store_labelled_later();
+        }
+    }
+
+    /// Inspects containers before their next start, when it is too late: dockerd answers no inspection during Join, and
+    /// the image may be gone by then. What fails here is tried again once the container runs.
+    async fn learn_settings(self: Arc<DockerDriver>, ids: Vec<String>) {
+        for id in ids {
+            let Ok(container) = self.container(&id).await else { continue };
+            self.remember_if_plain(&container);
+            if has_settings(&container.config.labels) {
+                _ = self.labels_of_image(&container).await;
+            }
+        }
     }
 
     /// Updates the networks of these containers with settings. After a failure, dockerd's last answer stays.
@@ -310,12 +339,13 @@ impl DockerDriver {
             StoredLabels {
                 networks: networks.cloned().into_set(),
                 own_service_labels: known.own_service_labels.clone(),
-                plain_labels: known.plain_labels.clone(),
+                plain_containers: known.plain_containers.clone(),
+                image_labels: known.image_labels.clone(),
             }
         };
         let control = self.control.clone();
-        if let Err(e) = blocking(move || control.replace_stored_labels(&labels)).await {
-            tracing::warn!("cannot save the list of Docker networks whose containers have rules: {e}");
+        if let Err(e) = blocking(move || control.replace_stored_labels(labels)).await {
+            tracing::warn!("cannot save which of Docker's containers and networks have rules: {e}");
         }
     }
 }

@@ -1,26 +1,35 @@
 //! Keeps one container's label from taking Docker's bridge from its neighbours.
 //!
-//! A *plain* container has no settings and no service among its labels, and no stored rules. Join names no container,
-//! so by default [`super::labelled`] treats each as if it were the one with the label. But since Docker 28, the
-//! container's process is in its namespace before Join, and its cgroup has the id. A container that is known to be
-//! plain is the exception. In any doubt the default applies, so that none gains a way around its rules.
+//! A *plain* container has no settings and no service among its labels, no stored rules, and no rules from its other
+//! networks. Join names no container, so by default [`super::labelled`] treats each as if it were the one with the
+//! label. But since Docker 28, the container's process is in its namespace before Join, and its cgroup has the id. A
+//! container that is known to be plain is the exception. In any doubt the default applies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::BridgeLoss;
-use vxmesh_controlplane::tables::Id;
+use vxmesh_controlplane::tables::{Id, NetworkRecord};
 
 use super::inspect::{ContainerInspect, SERVICE_ID_LABEL};
-use super::labelled::has_settings;
+use super::labelled::{has_settings, lists_network};
+use super::network_list::is_provisional;
 use super::state::DockerDriver;
+use crate::engine::settings::SettingSource;
 use crate::host::error::blocking;
 use crate::host::sandbox::container_id;
 
 /// A task of Swarm joins its service without a label of vxmesh.
 fn are_plain(labels: &BTreeMap<String, String>) -> bool {
     !has_settings(labels) && !labels.contains_key(SERVICE_ID_LABEL)
+}
+
+/// Whether a container has neither settings nor a service, among its labels or as a `driver-opt` of any network.
+fn has_plain_settings(container: &ContainerInspect) -> bool {
+    let mut options = container.network_settings.networks.values().flat_map(|joined| joined.driver_opts.keys());
+    are_plain(&container.config.labels) && options.all(|key| SettingSource::Option.setting(key).is_none())
 }
 
 impl DockerDriver {
@@ -35,23 +44,59 @@ impl DockerDriver {
 
     /// Whether a container is known to be plain. Blocks.
     pub(super) fn is_plain(&self, id: &str) -> bool {
-        !self.control.container_has_rules(id) && self.has_plain_labels(id)
-    }
-
-    fn has_plain_labels(&self, id: &str) -> bool {
-        if self.known().plain_labels.contains(id) {
-            return true;
+        if self.control.container_has_rules(id) {
+            return false;
         }
+
         // A dockerd that is starting answers only after it has started its containers.
         let can_ask = self.known().containers.is_some();
-        can_ask && self.labels_for_join(id).is_some_and(|labels| are_plain(&labels))
+        let inspected = self.known().plain_containers.get(id).cloned();
+        let listed = if can_ask { self.labels_and_networks(id) } else { None };
+        match (listed, inspected) {
+            (Some((labels, networks)), inspected) => {
+                are_plain(&labels) && !self.may_get_rules_from(&networks, &inspected.unwrap_or_default())
+            }
+            (None, Some(inspected)) => !self.may_get_rules_from(&inspected, &inspected),
+            (None, None) => false,
+        }
     }
 
-    /// Stores the id of a container on our networks if its labels are plain, for dockerd's next start. Labels never
-    /// change, and Docker never uses an id again, so a stored id cannot become wrong.
+    /// Whether a container's later Joins may bring rules. An inspection has shown that it has no settings as options of
+    /// the networks `inspected`; dockerd's list shows no options.
+    fn may_get_rules_from(&self, networks: &BTreeSet<String>, inspected: &BTreeSet<String>) -> bool {
+        if networks.len() < 2 {
+            return false;
+        }
+        let uninspected: BTreeSet<String> = networks.difference(inspected).cloned().into_set();
+        self.control.all_networks().iter().any(|network| {
+            // Options of any other network are safe: its Join names a gateway, and Docker then removes the bridge.
+            let may_have_options = network.internal && self.may_be_among(network, &uninspected);
+            may_have_options || (self.control.network_has_rules(&network.id) && self.may_be_among(network, networks))
+        })
+    }
+
+    /// Whether one of a container's `networks`, as dockerd lists them, may be this network of the cluster.
+    fn may_be_among(&self, network: &NetworkRecord, networks: &BTreeSet<String>) -> bool {
+        let known = self.known();
+        let name = known.network_settings.get(&network.id).map_or(&network.name, |settings| &settings.name);
+        let mut docker_ids = known.networks.iter().filter(|(_, id)| **id == network.id);
+        // A new network gets its name a moment after its creation.
+        (is_provisional(name) && !networks.is_empty())
+            || networks.contains(name)
+            || docker_ids.any(|(docker_id, _)| lists_network(networks, docker_id, name))
+    }
+
+    /// Stores whether a container on our networks is plain by its labels and options, for its next Join.
     pub(super) fn remember_if_plain(self: &Arc<DockerDriver>, container: &ContainerInspect) {
-        let is_new = are_plain(&container.config.labels) && self.known().plain_labels.insert(container.id.clone());
-        if is_new {
+        let networks: BTreeSet<String> = container.network_settings.networks.keys().cloned().into_set();
+        let is_on_ours = || self.control.all_networks().iter().any(|network| self.may_be_among(network, &networks));
+
+        let has_changed = if has_plain_settings(container) && is_on_ours() {
+            self.known().plain_containers.insert(container.id.clone(), networks.clone()) != Some(networks)
+        } else {
+            self.known().plain_containers.remove(&container.id).is_some()
+        };
+        if has_changed {
             self.store_labelled_later();
         }
     }
@@ -60,18 +105,19 @@ impl DockerDriver {
     /// `docker_id` is Docker's id of the endpoint's network.
     pub(super) async fn record_bridge_loss(&self, container: &ContainerInspect, docker_id: &str, endpoint: Id) {
         let Some(network) = self.control.network_with_suspected_loss(&endpoint) else { return };
-        if !are_plain(&container.config.labels) || self.control.container_has_rules(&container.id) {
+        if !has_plain_settings(container) || self.control.container_has_rules(&container.id) {
             return;
         }
 
-        let neighbour = match self.neighbour_with_settings(docker_id, &network.name).await {
+        // After a failure, the loss stays suspected, and the container's next description tries again.
+        let Ok(neighbour) = self.neighbour_with_settings(docker_id, &network.name).await else { return };
+        let service = || self.control.read_node(|node, _| node.service_with_rules_on(&network.id).map(str::to_owned));
+        let neighbour = match neighbour {
             Some(name) => format!("container {name}"),
-            None => match self.control.service_with_rules_on(&network.id) {
-                Some(name) => format!("service {name}"),
-                // It has been removed since, or is Podman's.
-                None => "an earlier container".to_owned(),
-            },
+            // Without a service, it has been removed since, or is Podman's.
+            None => service().map_or("an earlier container".to_owned(), |name| format!("service {name}")),
         };
+
         let control = self.control.clone();
         if let Err(e) = blocking(move || control.set_bridge_loss(&endpoint, BridgeLoss::To(neighbour))).await {
             tracing::warn!("cannot record why container {:.12} is not on Docker's bridge: {e}", container.id);

@@ -1,7 +1,7 @@
 //! Handles dockerd's calls to the network driver (`NetworkDriver.*` of libnetwork's remote driver protocol).
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -39,6 +39,22 @@ const DOCKER_BRIDGE: &str = "docker0";
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 type DriverHandlerState = State<(Arc<DockerDriver>, DriverScope)>;
+
+/// What Join expects of its container's rules, rate and service, although dockerd describes the container only later.
+///
+/// A container with rules or a rate gets no interface on Docker's own bridge, by which it could bypass them. Nor does a
+/// backend, whose replies to the clients of a published port would leave there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExpectedRules {
+    /// It has none.
+    None,
+    /// Some container on the network has labels or rules, and it may be this one.
+    OfAnyNeighbour,
+    /// It has some, and its labels can add none.
+    Known,
+    /// It has some, or a rule selects by label, and its labels may add more.
+    KnownAndFromLabels,
+}
 
 pub(super) fn router(docker: Arc<DockerDriver>, scope: DriverScope) -> Router {
     Router::new().fallback(call).layer(DefaultBodyLimit::max(replies::MAX_PLUGIN_CALL_SIZE)).with_state((docker, scope))
@@ -237,25 +253,12 @@ impl DockerDriver {
         let interface = self.take_created_interface(&endpoint.id)?;
         let sandbox = self.sandbox(&endpoint.sandbox_key);
 
-        // A container with rules or a rate gets no interface on Docker's own bridge, by which it could bypass them.
-        // Nor does a backend, whose replies to the clients of a published port would leave there.
-        let has_label_rules = self.control.has_label_rules();
-        let must_avoid_bridge = has_label_rules
-            || !interface.settings.is_empty()
-            || self.control.network_has_rules(&network.id)
-            || self.control.must_avoid_engine_bridge(&sandbox);
-
-        // The container is described only after this call. Until then, it may be any of those on its network.
-        let may_be_plain = scope == DriverScope::Host && !must_avoid_bridge;
-        let awaits_labels = has_label_rules
-            || (self.any_container_may_have_rules(scope, &endpoint.network, &network)
-                && !(may_be_plain && self.is_plain_sandbox(&sandbox)));
-
+        let expected = self.expected_rules(scope, &endpoint.network, &network, &interface, &sandbox);
         // A network from another host can have the subnet of this host's bridge.
-        let is_bridge_usable =
-            !must_avoid_bridge && self.has_bridge(scope) && !self.control.overlaps_bridge(&network, GATEWAY_BRIDGE)?;
-        let engine_bridge = is_bridge_usable && !awaits_labels;
-        let may_lose_bridge = is_bridge_usable && awaits_labels && !network.internal;
+        let is_bridge_usable = matches!(expected, ExpectedRules::None | ExpectedRules::OfAnyNeighbour)
+            && self.has_bridge(scope)
+            && !self.control.overlaps_bridge(&network, GATEWAY_BRIDGE)?;
+        let may_lose_bridge = is_bridge_usable && expected == ExpectedRules::OfAnyNeighbour && !network.internal;
 
         let addresses = interface.addresses();
         if scope == DriverScope::Swarm {
@@ -270,12 +273,37 @@ impl DockerDriver {
             mac: interface.mac(),
             addresses,
             allowed: interface.allowed.clone(),
-            engine_bridge,
+            engine_bridge: is_bridge_usable && expected == ExpectedRules::None,
             bridge_loss: if may_lose_bridge { BridgeLoss::Suspected } else { BridgeLoss::None },
             rules: interface.settings.rules,
             rate: interface.settings.rate,
-            awaits_labels,
+            awaits_labels: matches!(expected, ExpectedRules::OfAnyNeighbour | ExpectedRules::KnownAndFromLabels),
         })
+    }
+
+    /// `docker_id` is Docker's id of `network`. Blocks.
+    fn expected_rules(
+        self: &Arc<DockerDriver>,
+        scope: DriverScope,
+        docker_id: &str,
+        network: &NetworkRecord,
+        interface: &messages::DriverEndpointInterface,
+        sandbox: &Path,
+    ) -> ExpectedRules {
+        if self.control.has_label_rules() {
+            return ExpectedRules::KnownAndFromLabels;
+        }
+
+        let has_rules = !interface.settings.is_empty()
+            || self.control.network_has_rules(&network.id)
+            || self.control.must_avoid_engine_bridge(sandbox);
+        match (has_rules, self.any_container_may_have_rules(scope, docker_id, network)) {
+            (true, true) => ExpectedRules::KnownAndFromLabels,
+            (true, false) => ExpectedRules::Known,
+            (false, false) => ExpectedRules::None,
+            (false, true) if scope == DriverScope::Host && self.is_plain_sandbox(sandbox) => ExpectedRules::None,
+            (false, true) => ExpectedRules::OfAnyNeighbour,
+        }
     }
 
     fn network_to_join(&self, scope: DriverScope, docker_id: &str) -> Result<NetworkRecord, Error> {

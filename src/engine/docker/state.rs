@@ -79,8 +79,10 @@ pub(super) struct DockerDriverState {
     pub(super) parked_networks: BTreeSet<String>,
     /// See [`StoredLabels::own_service_labels`].
     pub(super) own_service_labels: BTreeSet<String>,
-    /// See [`StoredLabels::plain_labels`].
-    pub(super) plain_labels: BTreeSet<String>,
+    /// See [`StoredLabels::plain_containers`].
+    pub(super) plain_containers: BTreeMap<String, BTreeSet<String>>,
+    /// See [`StoredLabels::image_labels`].
+    pub(super) image_labels: BTreeMap<String, BTreeSet<String>>,
     /// Endpoints whose labels do not hold as they are written, each with its container's id.
     pub(super) label_problems: BTreeMap<Id, (String, ActiveProblem)>,
     /// The endpoints whose containers have got a stop signal, and may still be shutting down.
@@ -128,7 +130,8 @@ impl DockerDriver {
     pub(super) fn new(control: Arc<Control>, socket: &Path) -> Result<DockerDriver, Error> {
         let networks = control.engine_networks()?.into_iter().into_map();
         // The stored networks count as one container's, until dockerd lists its own.
-        let StoredLabels { networks: parked_networks, own_service_labels, plain_labels } = control.stored_labels()?;
+        let StoredLabels { networks: parked_networks, own_service_labels, plain_containers, image_labels } =
+            control.stored_labels()?;
         let labelled = [(String::new(), Some(parked_networks.clone()))].into();
         Ok(DockerDriver {
             api: DockerApi::new(socket),
@@ -138,7 +141,8 @@ impl DockerDriver {
                 labelled,
                 parked_networks,
                 own_service_labels,
-                plain_labels,
+                plain_containers,
+                image_labels,
                 ..DockerDriverState::default()
             }),
             pending_pools: PendingPools::default(),

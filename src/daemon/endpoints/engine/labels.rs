@@ -16,17 +16,36 @@ use crate::host::storage::store::ENGINE_STATE;
 
 const LABELLED_NETWORKS_KEY: &str = "labelled_networks";
 const OWN_SERVICE_LABELS_KEY: &str = "own_service_labels";
-const PLAIN_LABELS_KEY: &str = "plain_labels";
+/// These two are followed by a container's id. Each value of the table must be a set of texts, or 0.8 cannot read it.
+const PLAIN_CONTAINER_PREFIX: &str = "plain/";
+const IMAGE_LABELS_PREFIX: &str = "image_labels/";
 
 /// What the Docker plug-in has to remember of containers' labels, because dockerd cannot always be asked.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoredLabels {
     /// The engine's networks on which containers have settings among their labels, or are stopped with rules.
     pub(crate) networks: BTreeSet<String>,
-    /// The ids of the containers whose label `vxmesh.service` is not their image's.
+    /// The ids of the containers of which 0.8 has found that their label `vxmesh.service` is not their image's.
     pub(crate) own_service_labels: BTreeSet<String>,
-    /// The ids of the containers that have run on our networks, and whose labels ask for no settings and no service.
-    pub(crate) plain_labels: BTreeSet<String>,
+    /// The containers on our networks whose labels and options ask for no settings and no service, by id, each with the
+    /// networks that it had when it was last inspected.
+    pub(crate) plain_containers: BTreeMap<String, BTreeSet<String>>,
+    /// The containers with settings among their labels, by id, each with the keys of those that are its image's.
+    pub(crate) image_labels: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl StoredLabels {
+    fn into_rows(self) -> BTreeMap<String, BTreeSet<String>> {
+        let mut rows = BTreeMap::new();
+        rows.insert(LABELLED_NETWORKS_KEY.to_owned(), self.networks);
+        rows.insert(OWN_SERVICE_LABELS_KEY.to_owned(), self.own_service_labels);
+        for (prefix, by_id) in
+            [(PLAIN_CONTAINER_PREFIX, self.plain_containers), (IMAGE_LABELS_PREFIX, self.image_labels)]
+        {
+            rows.extend(by_id.into_iter().map(|(id, values)| (format!("{prefix}{id}"), values)));
+        }
+        rows
+    }
 }
 
 impl Control {
@@ -173,24 +192,31 @@ impl Control {
     pub(crate) fn stored_labels(&self) -> Result<StoredLabels, Error> {
         let mut stored = StoredLabels::default();
         for (key, values) in self.store.all::<BTreeSet<String>>(ENGINE_STATE)? {
-            match key.as_str() {
-                LABELLED_NETWORKS_KEY => stored.networks = values,
-                OWN_SERVICE_LABELS_KEY => stored.own_service_labels = values,
-                PLAIN_LABELS_KEY => stored.plain_labels = values,
-                _ => {}
+            if key == LABELLED_NETWORKS_KEY {
+                stored.networks = values;
+            } else if key == OWN_SERVICE_LABELS_KEY {
+                stored.own_service_labels = values;
+            } else if let Some(id) = key.strip_prefix(PLAIN_CONTAINER_PREFIX) {
+                stored.plain_containers.insert(id.to_owned(), values);
+            } else if let Some(id) = key.strip_prefix(IMAGE_LABELS_PREFIX) {
+                stored.image_labels.insert(id.to_owned(), values);
             }
         }
         Ok(stored)
     }
 
-    pub(crate) fn replace_stored_labels(&self, labels: &StoredLabels) -> Result<(), Error> {
-        if self.stored_labels()? == *labels {
+    /// Writes only the rows that differ.
+    pub(crate) fn replace_stored_labels(&self, labels: StoredLabels) -> Result<(), Error> {
+        let (old, new) = (self.stored_labels()?.into_rows(), labels.into_rows());
+        if old == new {
             return Ok(());
         }
         self.store.commit(|changes| {
-            changes.put(ENGINE_STATE, LABELLED_NETWORKS_KEY, &labels.networks)?;
-            changes.put(ENGINE_STATE, PLAIN_LABELS_KEY, &labels.plain_labels)?;
-            changes.put(ENGINE_STATE, OWN_SERVICE_LABELS_KEY, &labels.own_service_labels)
+            for key in old.keys().filter(|key| !new.contains_key(*key)) {
+                changes.delete(ENGINE_STATE, key)?;
+            }
+            let mut changed = new.iter().filter(|(key, values)| old.get(*key) != Some(values));
+            changed.try_for_each(|(key, values)| changes.put(ENGINE_STATE, key, values))
         })
     }
 }

@@ -2,7 +2,6 @@
 
 use vxmesh_controlplane::node::BridgeLoss;
 use vxmesh_controlplane::tables::{EndpointRecord, Id, NetworkRecord};
-use vxmesh_datapath::core::policy::Subject;
 
 use crate::daemon::Control;
 use crate::host::error::Error;
@@ -15,16 +14,6 @@ impl Control {
         let is_its_own = |endpoint: &&EndpointRecord| endpoint.container.as_deref() == Some(engine_id);
         let mut endpoints = node.attachments.keys().filter_map(|id| node.tables.get_endpoint(id)).filter(is_its_own);
         node.has_parked_rules(engine_id) || endpoints.any(|endpoint| node.tables.has_rules(endpoint))
-    }
-
-    /// The name of a service that is on this network and has rules.
-    pub(crate) fn service_with_rules_on(&self, network: &Id) -> Option<String> {
-        let tables = &self.lock().node.tables;
-        let services = tables.rule_sets().filter_map(|(subject, _)| match subject {
-            Subject::Service(id) => tables.get_service(id),
-            _ => None,
-        });
-        services.filter(|service| service.is_on(network)).map(|service| service.name.clone()).min()
     }
 
     /// The network of a local endpoint in the state [`BridgeLoss::Suspected`].
