@@ -75,6 +75,54 @@ fn a_container_is_a_backend_while_it_is_healthy_and_until_its_stop_signal() {
 }
 
 #[test]
+fn a_backend_keeps_its_verdict_over_a_thread_dump_a_pause_and_a_live_restore() {
+    need!(engines::can_run());
+    let underlay = Underlay::new();
+    let host = &docker_host(&underlay, Docker::Current);
+    host.run(CREATE_SERVICE);
+    // A check waits while the file /hold exists, so that Docker has no new verdict.
+    let check = "--health-cmd 'while test -e /hold; do sleep 0.1; done; test ! -e /ill' --health-interval 200ms";
+    for (name, signal) in [("one", "TERM"), ("two", "QUIT")] {
+        let options = format!("--name {name} --stop-signal {signal} {check} --health-timeout 1h --health-retries 2");
+        host.run(&format!("{RUN} {options} busybox sh -c 'trap \"\" QUIT; exec httpd -f -p 0.0.0.0:80 -h /www'"));
+    }
+    let file =
+        |name: &str, path: &str| format!("/proc/$(docker inspect --format '{{{{.State.Pid}}}}' {name})/root{path}");
+    let docker_says = |name: &str| host.api(&format!("/containers/{name}/json"))["State"]["Health"]["Status"].clone();
+    wait_backends(host, "one 1 ready\ntwo 1 ready");
+
+    // The last one that is paused keeps the clients waiting, until the other is back.
+    host.run(&format!("touch {}; docker pause one", file("one", "/hold")));
+    wait_backends(host, "one 1 draining\ntwo 1 ready");
+    host.run("docker pause two; docker rename two last");
+    wait_backends(host, "last 1 ready\none 1 draining");
+    host.run("docker unpause one");
+    wait_backends(host, "last 1 draining\none 1 ready");
+    assert_eq!(docker_says("one"), "unhealthy");
+
+    // Docker sends no event for this verdict.
+    host.run(&format!("touch {}; rm {}; docker unpause last", file("one", "/ill"), file("one", "/hold")));
+    wait_backends(host, "last 1 ready\none 1 unhealthy");
+    wait_until("Docker has checked it again", || docker_says("last") == "healthy");
+
+    host.run(r#"sed -i 's/^{/{"live-restore": true, /' /etc/docker/daemon.json; kill -HUP $(cat /run/docker.pid)"#);
+    wait_until("dockerd has read its configuration", || host.api("/info")["LiveRestoreEnabled"] == true);
+    let hold = format!("touch {} {}", file("one", "/hold"), file("last", "/hold"));
+    host.run(&hold);
+    host.stop_docker();
+    host.start_docker();
+    // The new names show that the daemon has heard of both since.
+    host.run("docker kill --signal QUIT one; docker rename one ill; docker rename last well");
+    wait_backends(host, "ill 1 unhealthy\nwell 1 ready");
+    assert_eq!(docker_says("well"), "starting");
+
+    host.run("docker kill --signal QUIT well");
+    wait_backends(host, "ill 1 unhealthy\nwell 1 draining");
+    host.run("docker restart -t 0 well");
+    wait_backends(host, "ill 1 unhealthy\nwell 1 starting");
+}
+
+#[test]
 fn a_backend_has_its_services_rules_from_its_first_packet_and_after_each_restart() {
     need!(engines::can_run());
     let underlay = Underlay::new();

@@ -98,6 +98,26 @@ impl Tables {
         }
     }
 
+    /// Whether another backend can take the clients of this one, which is paused.
+    pub fn has_substitute(&self, endpoint: &Id) -> bool {
+        let Some(paused) = self.get_endpoint(endpoint) else { return false };
+        let service = paused.service.as_ref().and_then(|membership| self.get_service(&membership.service));
+        let Some(service) = service else { return false };
+        let is_other = |backend: &EndpointRecord| backend.id != paused.id && !self.host_state(backend).is_down();
+        if self.ready_backends(service, paused.network).any(is_other) {
+            return true;
+        }
+
+        // Two hosts that pause their backends at once each drain their own. Only the first returns, or both would
+        // see a substitute again, for ever.
+        let is_draining = |backend: &EndpointRecord| {
+            backend.service.as_ref().is_some_and(|membership| membership.standing == BackendHealth::Draining)
+        };
+        let mut backends = self.backends_on(&service.id, paused.network);
+        is_draining(paused)
+            && backends.any(|backend| is_other(backend) && is_draining(backend) && backend.id < paused.id)
+    }
+
     /// The backends that would take new flows if their hosts were sound.
     fn ready_backends<'a>(&'a self, service: &ServiceRecord, network: Id) -> impl Iterator<Item = &'a EndpointRecord> {
         self.endpoints.of_service(&service.id).filter(move |backend| {

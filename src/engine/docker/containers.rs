@@ -7,10 +7,9 @@ use std::time::Duration;
 use hyper::Method;
 use hyper::body::Bytes;
 use nix::sys::signal::Signal;
-use tokio::time::sleep;
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use vxmesh_controlplane::node::LabelledBackend;
 use vxmesh_controlplane::tables::Id;
-use vxmesh_datapath::core::balance::BackendHealth;
 
 use super::api::DockerApiError;
 use super::container_labels::ServiceLabel;
@@ -28,8 +27,11 @@ const EVENTS_JOB: Job =
         .may_hang("it follows Docker's event stream for as long as dockerd runs");
 /// A container that still runs this long after a stop signal, and after its own grace period, has ignored it.
 const STOP_SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Signals that stop most containers: INT, QUIT, KILL and TERM. An image may name another one.
-const CONTAINER_STOP_SIGNALS: [i32; 4] = [2, 3, 9, 15];
+/// Signals that stop most containers: INT, KILL and TERM. An image may name another one. QUIT is not among them,
+/// because Java answers it with a thread dump.
+const CONTAINER_STOP_SIGNALS: [i32; 3] = [2, 9, 15];
+/// How often the backends are inspected that are paused, or have been since their last good health check.
+const BACKEND_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Events of containers, networks and services: `{"type":["container","network","service"]}`.
 const DOCKER_EVENTS_PATH: &str =
     "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%2C%22service%22%5D%7D";
@@ -49,6 +51,7 @@ impl DockerDriver {
     async fn follow_events(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
         // Subscribe before listing, so that a container that starts meanwhile appears in one of the two.
         let mut events = DockerEvents::new(self.api.open(Method::GET, DOCKER_EVENTS_PATH, "", Bytes::new()).await?);
+        self.known().polled_backends.clear();
         for ContainerListItem { id } in self.running_containers().await? {
             self.follow_container(&id).await;
         }
@@ -57,10 +60,26 @@ impl DockerDriver {
         self.changed.notify_one();
         self.host_ports_changed.notify_one();
         self.reconnected.notify_one();
-        while let Some(event) = events.next().await {
-            self.take_event(event).await;
+
+        let mut poll = interval(BACKEND_POLL_INTERVAL);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let has_polled_backends = !self.known().polled_backends.is_empty();
+            tokio::select! {
+                event = events.next() => match event {
+                    Some(event) => self.take_event(event).await,
+                    None => return Ok(()),
+                },
+                _ = poll.tick(), if has_polled_backends => self.poll_backends().await,
+            }
         }
-        Ok(())
+    }
+
+    async fn poll_backends(self: &Arc<DockerDriver>) {
+        let containers = self.known().polled_backends.clone();
+        for id in containers {
+            self.sync_container(&id).await;
+        }
     }
 
     /// Describes all running containers.
@@ -105,7 +124,11 @@ impl DockerDriver {
             ("container", action) if matches!(action, "start" | "rename") || action.starts_with("health_status") => {
                 self.follow_container(&id).await;
             }
-            ("container", "die") => self.control.engine_names().forget(&id),
+            ("container", "pause" | "unpause") => drop(self.sync_container(&id).await),
+            ("container", "die") => {
+                self.known().polled_backends.remove(&id);
+                self.control.engine_names().forget(&id);
+            }
             ("network", "connect") => {
                 if let Some(container) = attributes.get("container") {
                     self.follow_container(container).await;
@@ -147,14 +170,17 @@ impl DockerDriver {
             self.known().socket_mounters.insert(pid, container.name.trim_start_matches('/').to_owned());
         }
 
-        for joined in container.network_settings.networks.values() {
+        let networks = &container.network_settings.networks;
+        for joined in networks.values() {
             self.sync_endpoint(&container, joined).await;
         }
 
         // These need all of the container's endpoints described.
+        let endpoints: Vec<Id> = networks.values().map(|joined| ids::endpoint(&joined.endpoint)).collect();
+        self.poll_if_unsettled(&container, &endpoints);
         self.remember_if_plain(&container);
-        for joined in container.network_settings.networks.values() {
-            self.record_bridge_loss(&container, &joined.network, ids::endpoint(&joined.endpoint)).await;
+        for (joined, endpoint) in networks.values().zip(endpoints) {
+            self.record_bridge_loss(&container, &joined.network, endpoint).await;
         }
         Some(container)
     }
@@ -179,9 +205,9 @@ impl DockerDriver {
         }
     }
 
-    /// Tells the daemon what dockerd knows of the container `name` at `endpoint`: its id, DNS names, service and health
-    /// (`standing`). By the id, the daemon also finds the firewall rules that the container had before. `joined` has
-    /// the container's settings on the endpoint's network.
+    /// Tells the daemon what dockerd knows of the container `name` at `endpoint`: its id, DNS names, service and
+    /// health. By the id, the daemon also finds the firewall rules that the container had before. `joined` has the
+    /// container's settings on the endpoint's network.
     async fn describe_endpoint(
         &self,
         endpoint: Id,
@@ -190,9 +216,7 @@ impl DockerDriver {
         joined: &DockerEndpointSettings,
     ) -> Result<(), Error> {
         let service_label = self.service_label(container).await.map_err(Error::Failed)?;
-        // dockerd reports a container that is shutting down like any other.
-        let is_stopping = self.known().stopping.contains(&endpoint);
-        let health = if is_stopping { BackendHealth::Draining } else { container.standing() };
+        let health = self.backend_health(container, &endpoint);
         let description = ContainerDescription {
             name: name.to_owned(),
             aliases: joined.aliases.iter().chain(&joined.names).flatten().cloned().collect(),

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
 use vxmesh_controlplane::tables::{SERVICE_LABEL, check_service_name};
-use vxmesh_datapath::core::balance::BackendHealth;
 
 use super::api::DockerApiError;
 use super::ids;
@@ -17,6 +16,8 @@ use crate::engine::containers::nullable;
 
 /// Restart policies by which a container runs whenever dockerd does.
 const PERSISTENT_RESTART_POLICIES: [&str; 2] = ["always", "unless-stopped"];
+/// How many checks in a row must fail before Docker calls a container unhealthy.
+const DEFAULT_HEALTH_RETRIES: u32 = 3;
 /// The label with the id of a container's Swarm service.
 pub(super) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 /// "True" on the containers of `compose run`.
@@ -56,6 +57,8 @@ struct ContainerMount {
 pub(super) struct ContainerState {
     pub(super) running: bool,
     #[serde(default)]
+    pub(super) paused: bool,
+    #[serde(default)]
     pub(super) pid: u32,
     /// Why the last start failed. Empty after a successful start, also if the container failed
     /// later.
@@ -68,6 +71,30 @@ pub(super) struct ContainerState {
 #[serde(rename_all = "PascalCase")]
 struct ContainerHealth {
     status: String,
+    /// How many checks in a row have failed.
+    #[serde(default)]
+    failing_streak: u32,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HealthCheckConfig {
+    /// 0 means [`DEFAULT_HEALTH_RETRIES`].
+    #[serde(default)]
+    retries: u32,
+}
+
+/// What dockerd says of a container's health.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReportedHealth {
+    NotRunning,
+    /// Also without a health check.
+    Healthy,
+    Unhealthy,
+    /// No check has decided since the container's start, or with `live-restore` since dockerd's.
+    Starting,
+    /// A pause has stopped the checks. Docker says "unhealthy" from then until one passes.
+    Interrupted,
 }
 
 #[derive(Deserialize)]
@@ -79,6 +106,8 @@ pub(super) struct ContainerConfig {
     pub(super) stop_signal: String,
     /// Seconds from the stop signal to SIGKILL, if the user has chosen them. Negative means never.
     pub(super) stop_timeout: Option<i64>,
+    #[serde(default, deserialize_with = "nullable")]
+    healthcheck: HealthCheckConfig,
 }
 
 #[derive(Default, Deserialize)]
@@ -175,12 +204,14 @@ impl ContainerInspect {
         Some(ids::service(label))
     }
 
-    pub(super) fn standing(&self) -> BackendHealth {
-        match &self.state.health {
-            _ if !self.state.running => BackendHealth::Draining,
-            Some(health) if health.status == "starting" => BackendHealth::Starting,
-            Some(health) if health.status == "unhealthy" => BackendHealth::Unhealthy,
-            _ => BackendHealth::Ready,
+    pub(super) fn reported_health(&self) -> ReportedHealth {
+        let retries = Some(self.config.healthcheck.retries).filter(|n| *n > 0).unwrap_or(DEFAULT_HEALTH_RETRIES);
+        match self.state.health.as_ref().map(|health| (health.status.as_str(), health.failing_streak)) {
+            _ if !self.state.running => ReportedHealth::NotRunning,
+            Some(("starting", _)) => ReportedHealth::Starting,
+            Some(("unhealthy", failures)) if failures < retries => ReportedHealth::Interrupted,
+            Some(("unhealthy", _)) => ReportedHealth::Unhealthy,
+            _ => ReportedHealth::Healthy,
         }
     }
 }

@@ -46,6 +46,7 @@
 mod adoption;
 mod allowed_calls;
 pub mod api;
+mod backend_health;
 mod call_filter;
 mod container_labels;
 mod containers;

@@ -87,6 +87,8 @@ pub(super) struct DockerDriverState {
     pub(super) label_problems: BTreeMap<Id, (String, ActiveProblem)>,
     /// The endpoints whose containers have got a stop signal, and may still be shutting down.
     pub(super) stopping: BTreeSet<Id>,
+    /// The ids of the containers whose state as backends can change without an event: see [`super::backend_health`].
+    pub(super) polled_backends: BTreeSet<String>,
     /// Containers that are to run, and cannot get their networks, by their ids.
     pub(super) stopped_containers: BTreeMap<String, ActiveProblem>,
     /// Why sockets are missing.

@@ -271,7 +271,7 @@ fn why_unused(service: &ServiceRecord, standing: BackendHealth, weight: u16) -> 
         BackendHealth::Ready => None,
         BackendHealth::Starting => Some(format!("its first health check{check} has not finished")),
         BackendHealth::Unhealthy => Some(format!("it is failing its health check{check}")),
-        BackendHealth::Draining => Some("it is about to be detached".to_owned()),
+        BackendHealth::Draining => Some("it is about to be detached, or is paused".to_owned()),
         BackendHealth::Silent => Some("its host does not answer".to_owned()),
     }
 }
