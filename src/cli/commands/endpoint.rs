@@ -5,6 +5,7 @@ use clap::{Args, Subcommand};
 use super::objects::{self, InspectFormatArg, ListArgs};
 use crate::api::{self, EndpointFilter, Holder, Sandbox};
 use crate::cli::args::{parse, ports};
+use crate::cli::output::container_names::engine_name;
 use crate::cli::output::{self, row};
 use crate::client::Client;
 
@@ -93,8 +94,8 @@ fn table(endpoints: &[api::Endpoint], listing: &ListArgs) -> String {
         let place = short_place(&endpoint.holder);
         let place = if endpoint.away { output::highlight(place + ", away") } else { place };
 
-        let mut cells =
-            row([&listing.id(&endpoint.id), &endpoint.name, &endpoint.network, &service, &addresses, &place]);
+        let name = engine_name(endpoint).unwrap_or(&endpoint.name);
+        let mut cells = row([&listing.id(&endpoint.id), name, &endpoint.network, &service, &addresses, &place]);
         if has_ports {
             // `closed` is about this host, and the endpoint may be on another one.
             cells.push(ports::shown(&endpoint.published, &[]));

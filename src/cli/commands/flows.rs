@@ -10,6 +10,7 @@ use super::flow_table::{EndCell, FlowRow, FlowTable};
 use crate::api::conditions::FlowConditions;
 use crate::api::{self, DnsQuery, FlowQuery, FlowReport, ListCoverage, MOST_FLOWS, PartyKind, RefusingRule, Verdict};
 use crate::cli::args::parse;
+use crate::cli::output::container_names::ContainerNames;
 use crate::cli::output::traffic_text::{TrafficWarnings, bytes, count, terminal_size};
 use crate::cli::output::{self, FormatArg, OutputFormat};
 use crate::client::{Client, path};
@@ -86,9 +87,10 @@ impl FlowsArgs {
 
         let width = terminal_size().map(|(width, _)| width);
         let mut table = if self.dns { FlowTable::of_queries(width) } else { FlowTable::of_connections(width) };
+        let mut names = ContainerNames::default();
         let mut warnings = TrafficWarnings::default();
         loop {
-            let (text, coverage) = self.fetch(client, &query, &mut table)?;
+            let (text, coverage) = self.fetch(client, &query, &mut table, &mut names)?;
             // `left_out` counts omitted matches, and `next` is the cursor for the next poll. The `missing` hosts have
             // not answered, which is no fault for the intermittent ones in `away`.
             let ListCoverage { left_out, next, missing, away, unknown_names, warnings: others } = coverage;
@@ -149,25 +151,42 @@ impl FlowsArgs {
         client: &Client,
         query: &FlowQuery,
         table: &mut FlowTable,
+        names: &mut ContainerNames,
     ) -> anyhow::Result<(String, ListCoverage)> {
         let route = path(if self.dns { &["dns", "queries"] } else { &["flows"] });
         let route = format!("{route}?{}", url_parameters(query)?);
 
         if self.dns {
-            let api::DnsQueryList { queries, coverage } = client.get(&route)?;
+            let api::DnsQueryList { mut queries, coverage } = client.get(&route)?;
             let text = match self.output.format {
                 OutputFormat::Json => output::json_lines(&queries)?,
-                OutputFormat::Table => table.lines(queries.iter().map(query_row).collect()),
+                OutputFormat::Table => {
+                    show_engine_names(client, names, queries.iter_mut().map(|query| &mut query.source).collect());
+                    table.lines(queries.iter().map(query_row).collect())
+                }
             };
             return Ok((text, coverage));
         }
 
-        let api::FlowList { flows, coverage } = client.get(&route)?;
+        let api::FlowList { mut flows, coverage } = client.get(&route)?;
         let text = match self.output.format {
             OutputFormat::Json => output::json_lines(&flows)?,
-            OutputFormat::Table => table.lines(flows.iter().map(flow_row).collect()),
+            OutputFormat::Table => {
+                let ends = flows.iter_mut().flat_map(|report| [&mut report.flow.source, &mut report.flow.destination]);
+                show_engine_names(client, names, ends.collect());
+                table.lines(flows.iter().map(flow_row).collect())
+            }
         };
         Ok((text, coverage))
+    }
+}
+
+/// Replaces the ids by which some containers are named with Docker's name and their host.
+fn show_engine_names(client: &Client, names: &mut ContainerNames, mut parties: Vec<&mut api::Party>) {
+    parties.retain(|party| party.kind == PartyKind::Container);
+    names.look_up(client, parties.iter().map(|party| party.name.as_str()).collect());
+    for party in parties {
+        party.name = names.name_with_host(&party.name);
     }
 }
 

@@ -162,7 +162,7 @@ pub(super) fn inspect<T: Serialize>(
     find: impl Fn(&str) -> Result<T, ClientError>,
     names: &[String],
     format: &InspectFormatArg,
-    summary: fn(&T) -> String,
+    summary: impl Fn(&T) -> String,
 ) -> anyhow::Result<()> {
     let (found, result) = output::each(names, |name| Ok(find(name)?));
     let summaries: Vec<String> = found.iter().map(summary).collect();

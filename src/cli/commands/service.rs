@@ -13,6 +13,7 @@ use crate::cli::args::ports::{
     self, PUBLISH_HELP, PUBLISH_LONG_HELP, PUBLISH_VALUE_NAME, PublishSpec, UnpublishSpec, ports, targets,
 };
 use crate::cli::args::service_text::{self as text, affinity, health, or_none};
+use crate::cli::output::container_names::ContainerNames;
 use crate::cli::output::{self, FormatArg, row};
 use crate::client::Client;
 
@@ -204,7 +205,7 @@ impl ServiceCommand {
             ServiceCommand::Ls(listing) => ls(client, &listing),
             ServiceCommand::Ps { services, output } => ps(client, &services, &output),
             ServiceCommand::Inspect { services, output } => {
-                objects::inspect(|name| client.service(name), &services, &output, summary)
+                objects::inspect(|name| client.service(name), &services, &output, |service| summary(client, service))
             }
             ServiceCommand::Rm { services, output } => remove(client, &services, &output),
         }
@@ -308,7 +309,7 @@ fn ps(client: &Client, names: &[String], format: &TableFormatArg) -> anyhow::Res
         return result;
     }
     let backends: Vec<_> = services.into_iter().flat_map(|service| service.backends).collect();
-    format.show(&backends, backend_table(&backends)).and(result)
+    format.show(&backends, backend_table(client, &backends)).and(result)
 }
 
 /// Adds the ports that Docker opens to the cell with those of vxmesh.
@@ -328,7 +329,10 @@ fn ready(service: &api::Service) -> String {
 }
 
 /// Formats a load-balanced service for the terminal: a row for each property, and below them a table of its backends.
-fn summary(api::ServiceDetails { service, prefer_local, opened_by_docker }: &api::ServiceDetails) -> String {
+fn summary(
+    client: &Client,
+    api::ServiceDetails { service, prefer_local, opened_by_docker }: &api::ServiceDetails,
+) -> String {
     let mut rows = vec![
         row(["NAME", &service.name]),
         row(["ID", &service.id]),
@@ -366,14 +370,20 @@ fn summary(api::ServiceDetails { service, prefer_local, opened_by_docker }: &api
     if service.backends.is_empty() {
         return page;
     }
-    page + "\n" + &backend_table(&service.backends)
+    page + "\n" + &backend_table(client, &service.backends)
 }
 
-fn backend_table(backends: &[api::Backend]) -> String {
-    let header = ["NAME", "NETWORK", "ADDRESSES", "HOST", "WEIGHT", "STATE", "REASON"];
+fn backend_table(client: &Client, backends: &[api::Backend]) -> String {
+    let names = ContainerNames::of(client, backends.iter().map(|backend| backend.name.as_str()));
+    // The first column is always one that `--weight` accepts, which a name that two replicas share is not.
+    let needs_ids = backends.iter().any(|backend| names.name(&backend.name) != backend.name);
+    let first_column = usize::from(!needs_ids);
+
+    let header = ["ENDPOINT ID", "NAME", "NETWORK", "ADDRESSES", "HOST", "WEIGHT", "STATE", "REASON"];
     let rows = backends.iter().map(|backend| {
-        vec![
-            backend.name.clone(),
+        let cells = [
+            output::short(&backend.id),
+            names.name(&backend.name).to_owned(),
             backend.network.clone(),
             output::list(&backend.addresses),
             backend.node.clone(),
@@ -383,7 +393,8 @@ fn backend_table(backends: &[api::Backend]) -> String {
                 state => state.name().to_owned(),
             },
             backend.reason.clone().unwrap_or_default(),
-        ]
+        ];
+        cells[first_column..].to_vec()
     });
-    output::table(&header, rows)
+    output::table(&header[first_column..], rows)
 }

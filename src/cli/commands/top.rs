@@ -10,6 +10,7 @@ use vxmesh_controlplane::tables::shown_name::without_task_id;
 
 use crate::api::{ContainerReport, ContainerTraffic, TrafficReport};
 use crate::cli::args::keys;
+use crate::cli::output::container_names::ContainerNames;
 use crate::cli::output::traffic_text::{
     TrafficWarnings, abridged, bytes, count, share_width, terminal_size, warnings, wrapped,
 };
@@ -53,16 +54,21 @@ impl TopArgs {
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
         let is_json = self.output.format == OutputFormat::Json;
         let route = path(&["traffic"]) + if is_json { "" } else { "?no_links=true" };
+        let mut names = ContainerNames::default();
         loop {
             let traffic: TrafficReport = client.get(&route)?;
+            if !is_json {
+                names.look_up(client, traffic.containers.iter().map(|it| it.traffic.container.name.as_str()).collect());
+            }
+
             let terminal = terminal_size();
             let Some(size) = terminal.filter(|_| !is_json && !self.no_stream) else {
                 TrafficWarnings::default().tell(&traffic.missing, &traffic.away, &traffic.warnings);
-                let rows = containers(&traffic.containers, terminal.is_some());
+                let rows = containers(&traffic.containers, &names, terminal.is_some());
                 return self.output.show(&traffic, &table(&rows, terminal.map(|(width, _)| width)));
             };
 
-            let screen = screen(&traffic, size);
+            let screen = screen(&traffic, &names, size);
             write_escapes(&[CLEAR_SCREEN, LINE_WRAP_OFF].concat())?;
             output::print(&screen)?;
             write_escapes(LINE_WRAP_ON)?;
@@ -80,12 +86,12 @@ fn write_escapes(codes: &str) -> io::Result<()> {
 }
 
 /// The busiest containers and the warnings, with a row left for the cursor.
-fn screen(traffic: &TrafficReport, (width, height): (usize, usize)) -> String {
+fn screen(traffic: &TrafficReport, names: &ContainerNames, (width, height): (usize, usize)) -> String {
     let warnings = warnings(&traffic.missing, &traffic.away, &traffic.warnings);
     let mut footer: Vec<String> =
         warnings.iter().flat_map(|warning| wrapped(warning, width)).take(height / 4).collect();
 
-    let mut rows = containers(&traffic.containers, true);
+    let mut rows = containers(&traffic.containers, names, true);
     // The header and the cursor take a row each.
     let room = height.saturating_sub(2 + footer.len());
     if rows.len() > room {
@@ -95,17 +101,22 @@ fn screen(traffic: &TrafficReport, (width, height): (usize, usize)) -> String {
     table(&rows, Some(width)) + &output::lines(footer)
 }
 
-/// One row for each container, the busiest first. Each has a name of its own, a short one with `is_brief`.
-fn containers(endpoints: &[ContainerReport], is_brief: bool) -> Vec<ContainerTraffic> {
+/// One row for each container, the busiest first. Its name and host tell it from the others. With `is_brief`, names
+/// are short.
+fn containers(endpoints: &[ContainerReport], names: &ContainerNames, is_brief: bool) -> Vec<ContainerTraffic> {
     let mut joined: BTreeMap<_, ContainerTraffic> = BTreeMap::new();
     for ContainerReport { traffic, container_id, .. } in endpoints {
         let party = &traffic.container;
-        let key = (&party.name, &party.node_name, container_id.as_ref().or(party.id.as_ref()));
+        let key = (names.name(&party.name), &party.node_name, container_id.as_ref().or(party.id.as_ref()));
         joined.entry(key).and_modify(|sum| add(sum, traffic)).or_insert_with(|| traffic.clone());
     }
 
     let mut rows: Vec<_> = joined.into_values().collect();
     give_unique_names(&mut rows, is_brief);
+    // Only now, because replicas are on the same network: appending it would not tell them apart.
+    for party in rows.iter_mut().map(|row| &mut row.container) {
+        party.name = names.name(&party.name).to_owned();
+    }
     rows.order_by(|a, b| a.order().cmp(&b.order()));
     rows
 }
@@ -190,7 +201,8 @@ mod tests {
     #[test]
     fn a_container_is_one_row_and_namesakes_have_their_networks() {
         let all = [("api", "front", "1"), ("api", "back", "1"), ("db", "front", "2"), ("db", "back", "3")];
-        let rows = containers(&all.map(|(name, network, id)| endpoint(name, network, id)), true);
+        let rows =
+            containers(&all.map(|(name, network, id)| endpoint(name, network, id)), &ContainerNames::default(), true);
         let rows: Vec<_> = rows.iter().map(|it| (&*it.container.name, it.amounts.sent_bytes)).collect();
         assert_eq!(rows, [("api", 2468), ("db.back", 1234), ("db.front", 1234)]);
     }
@@ -200,7 +212,7 @@ mod tests {
         let task = |n| endpoint(&format!("shop_frontend.{n}.k3j2h4g5f6d7s8a9p0o1i2u3y"), "blue", "1");
         let missing = vec![MissingNode { node_name: "host-b".into(), reason: "it does not answer ".repeat(9) }; 9];
         let traffic = TrafficReport { containers: (1..99).map(task).collect(), missing, ..Default::default() };
-        let screen = screen(&traffic, (80, 24));
+        let screen = screen(&traffic, &ContainerNames::default(), (80, 24));
         assert!(screen.lines().count() == 23 && screen.lines().all(|line| line.chars().count() <= 80), "{screen}");
         assert!(screen.contains("\nshop_frontend.1 ") && screen.contains("and 83 more"), "{screen}");
     }

@@ -1,6 +1,7 @@
 //! Output for people and scripts: tables and JSON on stdout, sentences on stderr.
 
 pub(super) mod cluster_view;
+pub(super) mod container_names;
 pub(super) mod help;
 pub(super) mod log;
 mod log_targets;
@@ -194,6 +195,11 @@ pub(super) fn highlight(text: impl fmt::Display) -> String {
 /// The first twelve digits of an id, as Docker shows it.
 pub(super) fn short(id: &str) -> String {
     id.chars().take(12).collect()
+}
+
+/// Whether a word has the form of a [`short`] id.
+pub(super) fn is_short_id(word: &str) -> bool {
+    word.len() == 12 && word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Seconds for people.

@@ -10,6 +10,7 @@ mod explain_faults;
 mod names;
 mod page;
 mod refusals;
+mod replicas;
 mod rivals;
 
 use std::io::{BufRead, BufReader};

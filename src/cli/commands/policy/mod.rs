@@ -8,7 +8,8 @@ use vxmesh_datapath::core::policy::PRESETS;
 
 pub(in crate::cli) use self::flags::RuleFlags;
 use crate::api::{self, Action, Direction};
-use crate::cli::output::{self, CommandFailures, FormatArg, row};
+use crate::cli::output::container_names::ContainerNames;
+use crate::cli::output::{self, CommandFailures, FormatArg, is_short_id, row};
 use crate::client::Client;
 
 const TARGETS_HELP: &str = "\
@@ -203,7 +204,7 @@ fn ls(client: &Client, subject: Option<&str>, quiet: bool, output: &FormatArg) -
         let ids: Vec<_> = policy.rules.into_iter().map(|rule| rule.id).collect();
         return output::names(&ids, output.format);
     }
-    output.show(&policy.rules, &table(&policy.rules))
+    output.show(&policy.rules, &table(client, &policy.rules))
 }
 
 fn suggest(client: &Client, subject: &str, output: &FormatArg) -> anyhow::Result<()> {
@@ -241,14 +242,15 @@ impl PolicyAddArgs {
             .map(|target| api::RuleSpec::new(action, direction, target).with_dry_run(dry_run))
             .collect();
         let changed = change(client, &api::PolicyChange { subject: Some(self.subject), add, ..Default::default() })?;
-        self.output.show(&changed, &table(&changed.added))
+        self.output.show(&changed, &table(client, &changed.added))
     }
 }
 
 impl PolicyRmArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         // A container's short id looks like a rule's, but only a subject has targets behind it.
-        let are_ids = self.targets.is_empty() || self.targets.iter().chain([&self.subject]).all(|word| is_id(word));
+        let are_ids =
+            self.targets.is_empty() || self.targets.iter().chain([&self.subject]).all(|word| is_short_id(word));
         let has_subject = self.all || !are_ids;
         let (subject, remove) = match has_subject {
             true => (Some(self.subject), self.targets),
@@ -258,12 +260,8 @@ impl PolicyRmArgs {
         let remove_ingress = self.ingress;
         let replace = self.all;
         let changed = change(client, &api::PolicyChange { subject, remove, remove_ingress, replace, add: Vec::new() })?;
-        self.output.show(&changed, &table(&changed.removed))
+        self.output.show(&changed, &table(client, &changed.removed))
     }
-}
-
-fn is_id(word: &str) -> bool {
-    word.len() == 12 && word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Sends a change, and prints its notes.
@@ -278,10 +276,15 @@ fn direction(is_ingress: bool) -> Direction {
     if is_ingress { Direction::Ingress } else { Direction::Egress }
 }
 
-fn table(rules: &[api::PolicyRule]) -> String {
+fn table(client: &Client, rules: &[api::PolicyRule]) -> String {
+    let names = ContainerNames::of(client, rules.iter().filter_map(|rule| rule.subject.strip_prefix("container:")));
     let rows = rules.iter().map(|rule| {
         let mode = if rule.dry_run { "dry-run" } else { "enforced" };
-        row([&rule.id, &rule.subject, &rule.direction.to_string(), &rule.action.to_string(), &rule.target, mode])
+        let subject = match rule.subject.strip_prefix("container:") {
+            Some(endpoint) => format!("container:{}", names.name_with_host(endpoint)),
+            None => rule.subject.clone(),
+        };
+        row([&rule.id, &subject, &rule.direction.to_string(), &rule.action.to_string(), &rule.target, mode])
     });
     output::table(&["RULE ID", "SUBJECT", "DIRECTION", "ACTION", "TARGET", "MODE"], rows)
 }

@@ -15,13 +15,14 @@ use futures_util::FutureExt;
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use vxmesh_controlplane::compact::CollectBTree;
 
 use crate::api;
 use crate::cli::output;
 use crate::cli::output::cluster_view::ClusterView;
+use crate::cli::output::container_names::ContainerNames;
 use crate::client::{Client, ClientError, Unknown, encode, path};
 use crate::host::http::tcp::{self, HttpResponse};
 
@@ -124,6 +125,13 @@ struct WebUiState {
     /// `None` if the daemon is too old for rules.
     policy: Option<Box<RawValue>>,
     traffic: Box<RawValue>,
+    container_names: ContainerNames,
+}
+
+/// The part of the daemon's traffic report that the server reads. The page gets all of it.
+#[derive(Deserialize)]
+struct ReportedContainers {
+    containers: Vec<api::Party>,
 }
 
 impl WebUi {
@@ -191,6 +199,8 @@ impl WebUi {
             answer => answer?,
         };
         let query = if focus.is_empty() { String::new() } else { format!("?focus={}", encode(focus)) };
+        let traffic: Box<RawValue> = client.get(&format!("{}{query}", path(&["traffic"])))?;
+        let ReportedContainers { containers } = serde_json::from_str(traffic.get())?;
         Ok(WebUiState {
             status: ClusterView::new(&of_cluster),
             node: status.name,
@@ -199,7 +209,8 @@ impl WebUi {
             networks: client.get(&path(&["networks"]))?,
             services: client.get(&path(&["services"]))?,
             policy: if_known(client.get(&path(&["policy"])))?,
-            traffic: client.get(&format!("{}{query}", path(&["traffic"])))?,
+            traffic,
+            container_names: ContainerNames::of(&client, containers.iter().map(|party| party.name.as_str())),
         })
     }
 

@@ -17,9 +17,9 @@ use support::{root, tool, wait_until};
 
 /// `vxmesh ui`, in a namespace of its own.
 pub(super) struct Served {
-    url: String,
+    pub(super) url: String,
     ui: Running,
-    ns: Netns,
+    pub(super) ns: Netns,
 }
 
 impl Served {
@@ -39,13 +39,13 @@ impl Served {
     }
 }
 
-fn can_browse() -> Result<(), String> {
+pub(super) fn can_browse() -> Result<(), String> {
     root()?;
     ["chromium", "chromedriver", "curl"].into_iter().try_for_each(tool)
 }
 
 /// Sends bytes to a port at which `server` listens.
-fn send(client: &Netns, server: &Netns, to: SocketAddr, bytes: usize) {
+pub(super) fn send(client: &Netns, server: &Netns, to: SocketAddr, bytes: usize) {
     let listener = server.bind(|| TcpListener::bind(("0.0.0.0", to.port())));
     let mut stream = None;
     wait_until("the server is reached", || {

@@ -150,4 +150,5 @@ export interface State {
     away?: string[];
     warnings?: string[];
   };
+  container_names: Record<string, { name: string; host: string }>;
 }

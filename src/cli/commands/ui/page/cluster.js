@@ -1,7 +1,7 @@
 // What the cluster has, with or without traffic: hosts, networks, services and rules.
 
 import { byId, classes, html, prose, span, table, tableRow, update } from "./dom.js";
-import { compareNames, counted, duration, firstFew, shortName } from "./format.js";
+import { compareNames, counted, duration, firstFew, nameWithHost, shortName, subjectText } from "./format.js";
 import { leftOut, publishedText, readiness, ruleText } from "./lists.js";
 import { groupBy, matcher } from "./model.js";
 import { networkLabel } from "./networks.js";
@@ -119,9 +119,11 @@ function networkList({ networks }, model, view) {
 /** Those that take no traffic come first, and the first of them says why.
  * @param {Service} service @param {Map<string, Member>} containers by their endpoints' ids @param {View} view */
 function backendsCell({ backends }, containers, view) {
-  const sorted = backends.toSorted((a, b) => Number(!a.reason) - Number(!b.reason) || compareNames(a.name, b.name));
+  const sorted = backends.toSorted(
+    (a, b) => Number(!a.reason) - Number(!b.reason) || compareNames(nameWithHost(a.name), nameWithHost(b.name)),
+  );
   // A container is a backend on each of the service's networks.
-  const distinct = groupBy(sorted, it => [it.name, it.node]).map(([first]) => first);
+  const distinct = groupBy(sorted, it => [nameWithHost(it.name), it.node]).map(([first]) => first);
   const chips = distinct.slice(0, LIMITS.backends).map(({ id, name, node, state, reason }) => {
     const container = containers.get(id)?.handle;
     const attributes = {
@@ -129,7 +131,7 @@ function backendsCell({ backends }, containers, view) {
       title: `on ${node}`,
       href: container && href(view, { container }),
     };
-    return html("a", attributes, shortName(name), reason && `: ${state === "ready" ? "no traffic" : state}`);
+    return html("a", attributes, nameWithHost(name), reason && `: ${state === "ready" ? "no traffic" : state}`);
   });
   const rest = distinct.length - chips.length;
   return html(
@@ -185,8 +187,8 @@ function serviceList({ services }, model, view) {
 function ruleList({ policy }) {
   const entries = (policy?.rules ?? []).map(rule => ({
     key: rule.id,
-    texts: [rule.action, ...[rule.subject, rule.target].flatMap(text => [text, ...text.split(":")])],
-    cells: () => [rule.subject, span("", ruleText(rule), rule.dry_run && span("detail warn", " dry run"))],
+    texts: [rule.action, ...[subjectText(rule.subject), rule.target].flatMap(text => [text, ...text.split(":")])],
+    cells: () => [subjectText(rule.subject), span("", ruleText(rule), rule.dry_run && span("detail warn", " dry run"))],
   }));
   return {
     title: "Rules",

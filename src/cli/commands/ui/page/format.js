@@ -38,8 +38,30 @@ export function withPorts(name, ports) {
   return `${name.includes(":") ? `[${name}]` : name}:${list}`;
 }
 
-/** Leaves out the task id that ends the name of a Swarm container. @param {string} name */
-export const shortName = name => name.replace(/\.[a-z0-9]{25}$/, "");
+/** Docker's names and the hosts of the endpoints that are named after their ids, as Compose's replicas can be. A
+ * removed one stays, because its traffic is still shown. @type {Map<string, { name: string, host: string }>} */
+const containerNames = new Map();
+
+/** @param {Record<string, { name: string, host: string }>} names */
+export function addContainerNames(names) {
+  for (const [endpoint, container] of Object.entries(names)) containerNames.set(endpoint, container);
+}
+
+/** What the page shows for an endpoint: Docker's name, without the task id that ends it in a swarm.
+ * @param {string} name */
+export const shortName = name => (containerNames.get(name)?.name ?? name).replace(/\.[a-z0-9]{25}$/, "");
+
+/** The same where no host is shown, so that a replica differs from its namesake. @param {string} name */
+export function nameWithHost(name) {
+  const host = containerNames.get(name)?.host;
+  return host ? `${shortName(name)} (${host})` : shortName(name);
+}
+
+/** A rule's subject, such as `container:web`. @param {string} subject */
+export function subjectText(subject) {
+  const endpoint = subject.replace(/^container:/, "");
+  return containerNames.has(endpoint) ? `container:${nameWithHost(endpoint)}` : subject;
+}
 
 /** The largest unit only. @param {number} seconds */
 export function duration(seconds) {

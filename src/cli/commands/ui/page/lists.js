@@ -1,7 +1,7 @@
 // The lists: the busiest relations, the refusals, and all workloads.
 
 import { byId, html, prose, share, span, table, tableRow, update } from "./dom.js";
-import { compareNames, counted, firstFew, percent, plural, portText, size, withPorts } from "./format.js";
+import { compareNames, counted, firstFew, nameWithHost, percent, plural, portText, size, withPorts } from "./format.js";
 import { containersOf, groupBy, isRefused, relationText, sum } from "./model.js";
 import { networkLabel } from "./networks.js";
 import { href, toggleLink } from "./view.js";
@@ -87,7 +87,7 @@ export function renderRefusals(links, view) {
     const question = all.map(questionOf).find(Boolean);
     const clients = all[0].from.workload.group
       ? firstFew(
-          all.flatMap(it => it.from.member?.name ?? []),
+          all.flatMap(it => (it.from.member ? nameWithHost(it.link.source.name) : [])),
           2,
         )
       : "";

@@ -4,7 +4,7 @@ import { renderCluster } from "./cluster.js";
 import { ask, messageOf } from "./daemon.js";
 import { byId, html, inputById, prose, update } from "./dom.js";
 import { explain } from "./explain.js";
-import { plural, size } from "./format.js";
+import { addContainerNames, nameWithHost, plural, size } from "./format.js";
 import { renderBusiest, renderRefusals, renderWorkloads } from "./lists.js";
 import { renderMap, watchMap } from "./map.js";
 import { buildModel, filterModel, sum } from "./model.js";
@@ -52,7 +52,7 @@ function render() {
     .map(it => it.name);
   update(
     byId("sources"),
-    names.map(value => html("option", { value })),
+    names.map(value => html("option", { value, label: nameWithHost(value) })),
   );
   document.title = [view.container || view.filter || view.open.join(", "), "vxmesh"].filter(Boolean).join(" – ");
 }
@@ -74,6 +74,7 @@ async function refresh() {
       const state = await ask("state", { focus: groups.map(it => it.name).join() });
       byId("failure").hidden = true;
       if (!isPaused) {
+        addContainerNames(state.container_names);
         latest = { state, model: buildModel(state) };
         render();
         await refreshPanel();

@@ -135,8 +135,14 @@ export function buildModel({ traffic, services, networks: created, encrypted_net
   }
 
   for (const service of services) groupOf(service.name).service = service;
+  // The daemon finds a Compose service by an endpoint's name, which a replica has lost to the one on another host.
+  const byName = new Map(traffic.containers.map(it => [`${it.name} ${it.network}`, it]));
+  const workloadOfNamesake = (/** @type {EndpointTraffic} */ it) => {
+    const namesake = byName.get(`${shortName(it.name)} ${it.network}`);
+    return namesake?.service ? undefined : namesake?.workload;
+  };
   // A container on two networks may be a backend on only one of them.
-  const grouped = (/** @type {EndpointTraffic} */ it) => it.workload ?? it.service;
+  const grouped = (/** @type {EndpointTraffic} */ it) => it.workload ?? it.service ?? workloadOfNamesake(it);
   for (const endpoint of traffic.containers.toSorted((a, b) => Number(!grouped(a)) - Number(!grouped(b)))) {
     const member = containerOf(endpoint.container_id ?? endpoint.id, endpoint, grouped(endpoint));
     member.endpoints.push(endpoint);

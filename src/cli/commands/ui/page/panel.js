@@ -2,7 +2,7 @@
 
 import { ask, messageOf } from "./daemon.js";
 import { byId, html, prose, span, update } from "./dom.js";
-import { firstFew, plural, portText, shortName, size, withPorts } from "./format.js";
+import { firstFew, nameWithHost, plural, portText, size, subjectText, withPorts } from "./format.js";
 import { publishedText, refusalCause, ruleText } from "./lists.js";
 import { bytesOf, failedHosts, groupBy, isRefused, sum } from "./model.js";
 import { networkMark, networkText } from "./networks.js";
@@ -108,7 +108,7 @@ function rules(policies) {
         "li",
         { class: "row" },
         ruleText(rule),
-        span("detail quiet", rule.dry_run && span("warn", "dry run, "), rule.subject),
+        span("detail quiet", rule.dry_run && span("warn", "dry run, "), subjectText(rule.subject)),
       ),
     );
   return [
@@ -126,8 +126,8 @@ function flowItem(container, flow) {
   const isClient = container.endpoints.some(it => it.id === flow.source.id);
   const ports = Object.entries(flow.l4).map(([protocol, { destination_port }]) => portText(protocol, destination_port));
   const text = isClient
-    ? `to ${withPorts(shortName(flow.destination.name), ports)}`
-    : `from ${shortName(flow.source.name)} on ${ports.join()}`;
+    ? `to ${withPorts(nameWithHost(flow.destination.name), ports)}`
+    : `from ${nameWithHost(flow.source.name)} on ${ports.join()}`;
   const state = flow.state ?? (flow.open ? "open" : "closed");
   return html(
     "li",
