@@ -79,7 +79,7 @@ impl Control {
         };
         let (network, warning) = match new.subnets.is_empty() {
             true => self.choose_subnet(create)?,
-            false => (create(&self.host_routes()?)?, None),
+            false => (create(&self.host_routes()?).map_err(|e| self.blame_docker_bridge(e, &new.subnets))?, None),
         };
 
         // A container may mount it at once. The job repeats this, and reports a failure.
@@ -94,7 +94,8 @@ impl Control {
     pub fn update_network(&self, reference: &str, update: &api::NetworkUpdate) -> Result<api::Network, Error> {
         let id = self.find_network(reference)?.1.id;
         let routes = self.host_routes()?;
-        let network = self.decide(|node, now| node.update_network(now, &id, update, &routes))?;
+        let updated = self.decide(|node, now| node.update_network(now, &id, update, &routes));
+        let network = updated.map_err(|e| self.blame_docker_bridge(e, &update.subnets_add))?;
         self.sandboxes.sync();
         tracing::info!(network = network.name, "network changed");
         Ok(view::network(self, &self.lock(), &network))

@@ -27,3 +27,17 @@ fn containers_start_on_the_subnet_that_dockers_bridge_would_take() {
     eventually(&fresh, "! ip route | grep throw");
     used.run(&format!("docker run --rm --network video busybox {HAS_EGRESS}"));
 }
+
+#[test]
+#[ignore = "tests/long runs it"]
+fn the_subnet_of_dockers_bridge_is_free_after_the_advised_remedy() {
+    need!(engines::can_run());
+    let [host, _] = two_hosts(&Underlay::new());
+    host.run(&format!("{CREATE} other; docker run --detach --name box --network other busybox web"));
+    let create = format!("{CREATE} --subnet 172.18.0.0/16 video");
+    host.refuses(&create, "`docker network rm docker_gwbridge`");
+
+    host.run(&format!("docker stop box; docker network rm docker_gwbridge; {create}; docker start box"));
+
+    host.run(&format!("docker run --rm --network video busybox sh -c 'ip link show eth1 && {HAS_EGRESS}'"));
+}

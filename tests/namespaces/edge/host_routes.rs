@@ -219,6 +219,22 @@ fn the_halves_of_a_vpn_are_default_routes_and_a_private_range_is_none() {
 }
 
 #[test]
+fn the_refusal_of_a_subnet_of_dockers_bridge_names_the_bridge_and_the_remedy() {
+    need!(root());
+    let host = one_host();
+    host.ns.ip("link add docker_gwbridge type veth peer name port");
+    host.ns.ip("address add 172.18.0.1/16 dev docker_gwbridge");
+    host.ns.ip("link set docker_gwbridge up");
+    host.ok("network create shop");
+
+    for command in ["network create video", "network update shop"] {
+        let refusal = host.try_line(&format!("{command} --subnet 172.18.5.0/24")).err;
+        assert!(refusal.contains("overlaps 172.18.0.0/16 of Docker's bridge docker_gwbridge"), "{refusal}");
+        assert!(refusal.contains("`docker network rm docker_gwbridge`"), "{refusal}");
+    }
+}
+
+#[test]
 fn a_vpn_with_a_table_of_its_own_gets_only_the_subnets_that_it_names() {
     need!(root());
     let (host, container) = (one_host(), Netns::new("box"));

@@ -4,12 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use ipnet::IpNet;
-use vxmesh_controlplane::tables::NetworkRecord;
+use vxmesh_controlplane::tables::{NetworkRecord, Refusal};
 use vxmesh_datapath::core::ipam::overlap;
 
 use crate::daemon::Control;
 use crate::host::error::Error;
 use crate::host::net::netlink::Netlink;
+
+/// The bridge that Docker gives to containers beside their vxmesh networks.
+const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// Containers start in parallel. With a metric of its own, each removes only its own routes.
 static NEXT_MARKER_METRIC: AtomicU32 = AtomicU32::new(1);
@@ -53,11 +56,38 @@ impl Drop for SubnetMarkers {
 impl Control {
     /// Whether the host's interface `bridge` exists, and has a subnet that overlaps one of the network's.
     pub(crate) fn overlaps_bridge(&self, network: &NetworkRecord, bridge: &str) -> Result<bool, Error> {
+        let subnets = self.subnets_of_interface(bridge)?;
+        Ok(subnets.iter().any(|net| network.pools.iter().any(|pool| overlap(pool.net, *net))))
+    }
+
+    /// Replaces a conflict with one that names Docker's bridge, if that has one of the `subnets`. The tables know only
+    /// its route, which tells the user nothing: Docker has created the bridge unasked.
+    pub(in crate::daemon) fn blame_docker_bridge(&self, error: Error, subnets: &[IpNet]) -> Error {
+        if !matches!(error, Error::Refused(Refusal::Conflict(_))) {
+            return error;
+        }
+        // A subnet that a network of the cluster has would still be refused without the bridge.
+        let taken: Vec<IpNet> = self.all_networks().into_iter().flat_map(|it| it.pools).map(|pool| pool.net).collect();
+        let of_bridge = self.subnets_of_interface(GATEWAY_BRIDGE).unwrap_or_default();
+
+        for net in subnets.iter().filter(|net| !taken.iter().any(|other| overlap(*other, **net))) {
+            if let Some(other) = of_bridge.iter().find(|other| overlap(**other, *net)) {
+                return Error::conflict(format!(
+                    "subnet {net} overlaps {other} of Docker's bridge {GATEWAY_BRIDGE}: choose another subnet, \
+                     or stop the containers on that bridge, run `docker network rm {GATEWAY_BRIDGE}` and try again"
+                ));
+            }
+        }
+        error
+    }
+
+    /// Empty if the host has no such interface.
+    fn subnets_of_interface(&self, name: &str) -> Result<Vec<IpNet>, Error> {
         self.own.run(|| {
             let netlink = Netlink::open()?;
-            let Some(link) = netlink.link(bridge)? else { return Ok(false) };
-            let mut addresses = netlink.addresses()?.into_iter().filter(|address| address.index == link.index);
-            Ok(addresses.any(|address| network.pools.iter().any(|pool| overlap(pool.net, address.net.trunc()))))
+            let Some(link) = netlink.link(name)? else { return Ok(Vec::new()) };
+            let addresses = netlink.addresses()?.into_iter().filter(|address| address.index == link.index);
+            Ok(addresses.map(|address| address.net.trunc()).collect())
         })
     }
 }
