@@ -30,10 +30,13 @@ fn hosts_are_set_up_by_one_command_each() {
     assert_eq!(plugins(&a), "");
 
     a.run("kill -STOP $(cat /run/docker.pid); vxmesh install docker --dry-run >/run/said 2>&1 &");
-    wait_until("the step says what it waits for", || a.run("cat /run/said").contains("for dockerd to answer GET"));
+    wait_until("the step says what it waits for", || a.run("cat /run/said").contains("for dockerd to answer"));
     a.run("kill -CONT $(cat /run/docker.pid)");
 
-    let first = a.run("vxmesh install docker");
+    let first = a.run("vxmesh install docker 2>/run/waits");
+    a.run("! grep -e GET -e POST /run/said /run/waits");
+    assert_eq!(first.matches("Swarm").count(), 1, "{first}");
+    assert!(first.contains("Compose") && !first.contains("docker context use"), "{first}");
     assert_eq!(plugins(&a), "vxmesh:swarm true");
     let again = a.run("vxmesh install docker");
     assert_eq!(again.replace("is there", "done    "), first);
@@ -101,6 +104,7 @@ fn a_running_swarm_knows_the_plugin_when_the_installation_ends() {
     host.run("docker swarm init");
     let plugins = || host.run("docker node inspect self --format '{{.Description.Engine.Plugins}}'");
     wait_until("Swarm knows Docker's own plug-ins", || plugins().contains("overlay"));
-    host.run("vxmesh install docker");
+    let printed = host.run("vxmesh install docker");
     assert!(plugins().contains("vxmesh:swarm"));
+    assert!(printed.contains("docker context use vxmesh"), "{printed}");
 }

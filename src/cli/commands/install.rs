@@ -227,7 +227,9 @@ impl InstallDockerArgs {
                  {command}\n"
             ));
         }
-        output::print(&next_commands(&token, self.overlay))
+        let is_for_swarm = self.overlay || install::is_in_swarm(&host(client));
+        let advice = if is_for_swarm { advice_for_swarm(self.overlay) } else { ADVICE_FOR_COMPOSE.to_owned() };
+        output::print(&format!("\nOn the next host, run:\n\n{}\n{advice}", invitation(&token, self.overlay)))
     }
 }
 
@@ -236,19 +238,24 @@ fn host(daemon: &Client) -> DockerInstallTarget<'_> {
     DockerInstallTarget { daemon, docker }
 }
 
-/// The commands that come next. They lead with the context, because only there does vxmesh open the published ports on
-/// every kernel.
-fn next_commands(token: &api::Token, has_context: bool) -> String {
+/// The command with which the next host joins, and the token.
+fn invitation(token: &api::Token, has_context: bool) -> String {
     let overlay = if has_context { " --overlay" } else { "" };
     let install = format!("vxmesh install docker{overlay} --join {} --token -", cluster::for_shell(token.address));
-    let invitation = cluster::with_token(&install, token);
+    cluster::with_token(&install, token)
+}
 
+const ADVICE_FOR_COMPOSE: &str = "\
+For Compose, create a network with `vxmesh network create NAME --opt encrypted`,
+and mark it as `external: true` in the Compose file.
+For Swarm, run `vxmesh install docker --overlay`.
+";
+
+/// It leads with the context, because only there does vxmesh open the published ports on every kernel.
+fn advice_for_swarm(has_context: bool) -> String {
     let make_context = if has_context { "" } else { "    vxmesh install docker --overlay\n" };
     format!(
-        "
-On the next host, run:
-
-{invitation}
+        "\
 After `docker swarm init`, create a network for the swarm's containers:
 
 {make_context}    docker context use vxmesh

@@ -7,6 +7,7 @@ use axum::body::Bytes;
 use axum::http::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::client::encode;
@@ -35,13 +36,26 @@ impl BlockingDockerApi {
 
     /// The object at a path of Docker's API, if it exists.
     pub(super) fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, DockerApiError> {
-        wait_for(&format!("dockerd to answer GET {path}"), || self.runtime.block_on(self.api.find(path)))
+        wait_for("dockerd to answer", || self.runtime.block_on(self.api.find(path)))
     }
 
-    pub(super) fn tell(&self, method: Method, path: &str, kind: &str, body: Vec<u8>) -> Result<(), DockerApiError> {
+    /// Has dockerd make a change. If that is slow, the user reads that dockerd has yet to do `task`.
+    pub(super) fn tell(
+        &self,
+        task: &str,
+        method: Method,
+        path: &str,
+        kind: &str,
+        body: Vec<u8>,
+    ) -> Result<(), DockerApiError> {
         let api = self.api.with_timeout(DOCKER_CHANGE_TIMEOUT);
-        let what = format!("dockerd to answer {method} {path}, up to {} s", DOCKER_CHANGE_TIMEOUT.as_secs());
+        let what = format!("dockerd to {task}, up to {} s", DOCKER_CHANGE_TIMEOUT.as_secs());
         wait_for(&what, || self.runtime.block_on(api.ask(method, path, kind, Bytes::from(body)))).map(drop)
+    }
+
+    pub(super) fn is_in_swarm(&self) -> Result<bool, DockerApiError> {
+        let info: Option<Value> = self.find("/info")?;
+        Ok(info.is_some_and(|info| info["Swarm"]["LocalNodeState"] != "inactive"))
     }
 
     /// The names of the networks of a driver.

@@ -73,10 +73,10 @@ pub(super) fn install(dockerd: &BlockingDockerApi, directory: &Path, steps: &Ins
         if plugin.is_none() {
             let archive = wait_for("the plug-in's files to be packed", || bundle::archive(&digest, directory))?;
             let path = format!("/plugins/create?name={NAME}");
-            dockerd.tell(Method::POST, &path, "application/x-tar", archive)?;
+            dockerd.tell("install the plug-in", Method::POST, &path, "application/x-tar", archive)?;
         }
         let path = format!("/plugins/{NAME}/enable?timeout=30");
-        Ok(dockerd.tell(Method::POST, &path, "application/json", Vec::new())?)
+        Ok(dockerd.tell("start the plug-in", Method::POST, &path, "application/json", Vec::new())?)
     })
 }
 
@@ -121,7 +121,7 @@ fn remove(dockerd: &BlockingDockerApi, enabled: bool) -> anyhow::Result<()> {
     let path = format!("/plugins/{NAME}");
     if enabled {
         let disable = format!("{path}/disable");
-        dockerd.tell(Method::POST, &disable, "application/json", Vec::new())?;
+        dockerd.tell("stop the plug-in", Method::POST, &disable, "application/json", Vec::new())?;
     }
-    Ok(dockerd.tell(Method::DELETE, &path, "application/json", Vec::new())?)
+    Ok(dockerd.tell("remove the plug-in", Method::DELETE, &path, "application/json", Vec::new())?)
 }

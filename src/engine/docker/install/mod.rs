@@ -127,6 +127,13 @@ fn swarm_knows_plugin(dockerd: &BlockingDockerApi) -> Option<bool> {
     Some(plugins.iter().any(|plugin| plugin["Name"] == SWARM_DRIVER))
 }
 
+/// Whether this host's dockerd is part of a swarm. One that does not answer counts as not.
+pub(crate) fn is_in_swarm(host: &DockerInstallTarget<'_>) -> bool {
+    let served = host.status().ok().and_then(|status| status.docker);
+    let socket = host.socket(served.as_deref().unwrap_or_default());
+    socket.and_then(|socket| Ok(BlockingDockerApi::new(&socket)?.is_in_swarm()?)).unwrap_or(false)
+}
+
 /// Undoes what [`install`] has done. The host stays in its cluster.
 pub fn uninstall(host: &DockerInstallTarget<'_>, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let status = host.status();
@@ -140,8 +147,7 @@ pub fn uninstall(host: &DockerInstallTarget<'_>, steps: &InstallSteps<'_>) -> an
     }
 
     // Without Docker, the daemon would move to the usual ports. Swarm has those, and peers expect the present ones.
-    let info: Option<Value> = dockerd.find("/info")?;
-    let is_in_swarm = info.is_some_and(|info| info["Swarm"]["LocalNodeState"] != "inactive");
+    let is_in_swarm = dockerd.is_in_swarm()?;
     let has_peers = host.daemon.nodes().is_ok_and(|nodes| nodes.len() > 1);
     // A daemon with a socket of its own reads the default configuration only if its unit says so.
     let reads_config = systemd::is_in_charge() || host.daemon.socket() == Path::new(api::DEFAULT_SOCKET);
