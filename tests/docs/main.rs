@@ -15,7 +15,7 @@
 //! Each page has two hosts of its own. Those in [`OWN_TEST`] start with bare hosts, or as their
 //! test says; the other pages continue the first section of the guide. A shell function stands in for `systemctl`.
 //!
-//! [`profiles`] runs the README once more, on hosts with the traits of real ones.
+//! [`profiles`] runs the guide's service once more, on hosts with the traits of real ones.
 //! `reference` generates pages of docs/reference/, and [`links`] follows all links.
 //! [`commands`] parses the commands that pages and messages quote.
 
@@ -35,9 +35,11 @@ mod reference;
 
 use std::path::Path;
 
+use clap::CommandFactory;
 use support::docs::host::Hosts;
 use support::docs::page::{Block, Kind, Page};
 use support::{SHORT_WAIT, daemons, holds_within};
+use vxmesh::cli::Cli;
 
 support::ignore_without_root!();
 
@@ -129,34 +131,59 @@ fn the_lab_runs_and_leaves_nothing() {
 }
 
 #[test]
-fn the_readme_runs_in_the_lab() {
+fn the_guides_service_runs_in_the_lab() {
     need!(can_run());
     let mut hosts = Hosts::new();
     hosts.follow(&page("docs/start/lab.md"), |block| block.section <= 2);
     // As in a terminal, `kill` ends a whole job. Retried blocks run in a shell of their own.
     hosts.prepare(0, "set -m; export -f on-a");
 
-    let mut readme = page("README.md");
-    for block in readme.blocks.iter_mut().filter(|block| block.kind != Kind::Output) {
+    let mut guide = page("docs/start/guide.md");
+    for block in guide.blocks.iter_mut().filter(|block| block.kind != Kind::Output) {
         let on_host = if block.kind == Kind::Commands(1) { "on-b " } else { "on-a " };
         block.text = block.text.replace("vxmesh ", on_host).replace("\ncurl", "\nip netns exec host-a curl");
         if block.kind == Kind::Commands(1) {
             block.kind = Kind::Commands(0);
         }
     }
-    hosts.follow(&readme, |block| !block.text.contains(" cluster "));
+    let service = block_with(&guide, "service create").section;
+    hosts.follow(&guide, |block| block.section >= service);
+}
+
+/// The later sections need Docker, so `tests/engines/pages` follows them.
+#[test]
+fn the_readmes_allowlist_works_without_a_daemon() {
+    need!(can_run());
+    Hosts::new().follow(&page("README.md"), |block| block.section <= 1);
 }
 
 #[test]
-fn the_readme_leads_to_a_service_on_two_hosts() {
-    need!(can_run());
-    let mut hosts = Hosts::new();
-    // The package would start the daemons, and the reader would paste the token.
-    for host in [0, 1] {
-        hosts.prepare(host, "systemctl start vxmesh");
+fn the_readmes_speeds_are_those_of_the_reference() {
+    let reference = files::read("docs/reference/performance.md");
+    let readme = files::read("README.md");
+    let (_, section) = readme.split_once("## Performance\n\n").unwrap();
+    let rows: Vec<&str> = section.lines().take_while(|line| line.starts_with('|')).skip(2).collect();
+    assert!((1..=5).contains(&rows.len()), "{rows:#?}");
+
+    for row in rows {
+        let cells: Vec<&str> = row.split('|').map(|cell| cell.split(',').next().unwrap().trim()).collect();
+        let [_, _, own, other, ratio, _] = cells[..] else { panic!("{row}") };
+        for figure in [own, other] {
+            assert!(reference.contains(&format!("| {figure} |")), "performance.md does not have {figure}");
+        }
+        let quotient = own.parse::<f64>().unwrap() / other.parse::<f64>().unwrap();
+        assert_eq!(format!("{quotient:.2}"), ratio, "{row}");
     }
-    hosts.prepare(0, "vxmesh cluster token --quiet >token");
-    hosts.follow(&with_pasted_token("README.md"), |_| true);
+}
+
+#[test]
+fn the_readme_and_the_help_give_the_demo_the_same_time() {
+    let readme = files::read("README.md");
+    let (before, _) = readme.split_once(" seconds to run").unwrap();
+    let seconds = before.rsplit(' ').next().unwrap();
+
+    let help = Cli::command().find_subcommand("demo").unwrap().get_about().unwrap().to_string();
+    assert!(help.contains(&format!(" {seconds}-second ")), "{help}");
 }
 
 /// Makes `host-a` a server at 203.0.113.7, and puts `host-b` at 192.168.1.2 behind a router at 203.0.113.8.

@@ -4,7 +4,7 @@ use clap::{ArgAction, Args};
 
 use crate::lab::demo::{self, DemoDetail};
 
-/// Run a 30-second demo on this machine
+/// Run a 15-second demo on this machine
 ///
 /// Runs a small web shop on three hosts with real daemons and twelve containers, all in anonymous network namespaces.
 /// Nothing outside them is touched or left behind, even after Ctrl-C. Requires either root, or user namespaces and

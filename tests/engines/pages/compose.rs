@@ -1,9 +1,9 @@
 //! docs/engines/compose.md.
 
-use support::engines::{self, COMPOSE, Docker, Host, Underlay};
+use support::engines::{self, Host, Underlay};
 
-use super::Reader;
 use super::docker::serves;
+use super::{Reader, compose_hosts};
 use crate::swarm::eventually;
 
 const PAGE: &str = "docs/engines/compose.md";
@@ -15,15 +15,12 @@ docker tag nginx nginx:1.29-alpine
 docker commit --change 'CMD ["web", "6379"]' $(docker create busybox) redis
 "#;
 
-/// Follows the page until it has created the service. `add_nginx` makes that image.
-fn hosts_with_service(page: &mut Reader, underlay: &Underlay, add_nginx: fn(&Host)) -> [Host; 2] {
-    let hosts = [1, 2].map(|number| Host::start_with(underlay, number, Docker::Current));
-    for host in &hosts {
+/// Follows this page or the README until it has created the service. `add_nginx` makes that image.
+pub(super) fn hosts_with_service(page: &mut Reader, underlay: &Underlay, add_nginx: fn(&Host)) -> [Host; 2] {
+    let hosts = compose_hosts(underlay, |host| {
         add_nginx(host);
         host.run(IMAGES);
-        host.run(&format!("mkdir -p ~/.docker/cli-plugins; ln -s {COMPOSE} ~/.docker/cli-plugins/"));
-        host.start_vxmesh();
-    }
+    });
 
     page.make_cluster(hosts.each_ref());
     page.run(&hosts[0]);
@@ -52,6 +49,8 @@ fn compose_follows_the_page() {
     serves(&underlay, [a, b], 8080, 4);
     underlay.run("curl --silent --max-time 5 192.0.2.2:8080 | grep ' 192.0.2.254$'");
 
+    eventually(a, "test $(vxmesh service ps web | grep -c shop-web-) = 4");
+
     // Compose's names work in diagnoses, but are too vague for a change.
     eventually(b, "vxmesh explain web db:6379");
     b.run("! vxmesh detach db 2>/run/refusal; grep shop-db-1 /run/refusal");
@@ -71,6 +70,9 @@ fn compose_follows_the_page() {
     in_shop(b, &up);
     page.run(b);
     serves(&underlay, [a, b], 8081, 2);
+    for network in ["shop", "blog_default"] {
+        b.run(&format!("vxmesh network inspect {network} | grep '\"encrypted\"'"));
+    }
 
     // The last `down` is on the host that has created the network.
     b.run("cd ~/blog; docker compose down");
@@ -147,6 +149,27 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
         let lost: Vec<_> = requests.iter().filter(|request| request.lost.is_some()).collect();
         println!("{} of {} requests failed", lost.len(), requests.len());
         assert!(lost.is_empty() && requests.len() >= 10_000, "{:?}", &lost[..lost.len().min(10)]);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn only_a_rule_of_the_network_restricts_a_pre_start_step() {
+        need!(engines::can_run());
+        need!(engines::has_compose());
+        let [host, _] = &compose_hosts(&Underlay::new(), |_| {});
+        host.run("vxmesh network create shop --opt encrypted");
+        eventually(host, "docker network inspect shop");
+        let file = "{services: {web: {image: busybox, command: web, labels: {vxmesh.allow: 'db:6379'}, \
+            volumes: ['/run/shared:/shared'], \
+            pre_start: [{command: [sh, -c, 'ping -c 1 -w 5 192.0.2.254; echo $$? >/shared/status']}]}}, \
+            networks: {default: {name: shop, external: true}}}";
+        std::fs::write(host.file("/run/compose.yml"), file).unwrap();
+        let status_of_ping = "cd /run; docker compose up -d >&2; docker compose down >&2; cat shared/status";
+        assert_eq!(host.run(status_of_ping), "0", "the label now applies: correct the page");
+
+        host.run("vxmesh policy allow network:shop db:6379 example.com:443");
+
+        assert_eq!(host.run(status_of_ping), "1");
     }
 
     #[test]

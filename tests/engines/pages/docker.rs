@@ -1,8 +1,7 @@
 //! docs/engines/docker.md and docker-migration.md.
 
-use super::{Reader, read};
+use super::Reader;
 use crate::swarm::{eventually, wait_allocated};
-use support::docs::page::Kind;
 use support::engines::{self, Host, Underlay};
 use support::wait_until;
 
@@ -129,16 +128,4 @@ fn without_swarm(page: &mut Reader) {
     let seen = page.run(b);
     assert!(seen.starts_with(&a.run("docker exec web hostname")), "{seen}");
     underlay.run(&format!("curl --silent --max-time 5 http://{}:8080", a.address()));
-}
-
-#[test]
-fn the_readme_shows_commands_of_the_compose_page() {
-    let page: String = read("docs/engines/compose.md").blocks.into_iter().map(|block| block.text).collect();
-    let blocks = read("README.md").blocks.into_iter().filter(|block| block.kind == Kind::Engine);
-    let shown: String = blocks.map(|block| block.text).collect();
-
-    assert!(shown.contains("docker compose up"), "{shown}");
-    for line in shown.lines() {
-        assert!(page.lines().any(|other| other == line), "docs/engines/compose.md does not have {line}");
-    }
 }

@@ -10,6 +10,8 @@ mod in_container;
 mod lxc;
 mod machines;
 mod podman;
+mod readme;
+mod reverse_proxy;
 mod rootless;
 
 use std::fs;
@@ -17,16 +19,18 @@ use std::path::Path;
 use std::vec;
 
 use support::docs::page::{Block, Kind, Page};
-use support::engines::{self, Host, Underlay};
+use support::engines::{self, COMPOSE, Docker, Host, Underlay};
 
 /// The pages with blocks that only the tests here run.
-const PAGES: [&str; 8] = [
+const PAGES: [&str; 10] = [
+    "README.md",
     "docs/engines/cni.md",
     "docs/engines/compose.md",
     "docs/engines/docker-migration.md",
     "docs/engines/docker.md",
     "docs/engines/lxc.md",
     "docs/engines/podman.md",
+    "docs/engines/reverse-proxy.md",
     "docs/engines/vms.md",
     "docs/operate/platforms.md",
 ];
@@ -117,10 +121,21 @@ fn hosts(underlay: &Underlay) -> [Host; 2] {
     })
 }
 
+/// Starts two hosts with `docker compose` and a daemon for Docker. `add_images` prepares each of them.
+fn compose_hosts(underlay: &Underlay, add_images: impl Fn(&Host)) -> [Host; 2] {
+    [1, 2].map(|number| {
+        let host = Host::start_with(underlay, number, Docker::Current);
+        add_images(&host);
+        host.run(&format!("mkdir -p ~/.docker/cli-plugins; ln -s {COMPOSE} ~/.docker/cli-plugins/"));
+        host.start_vxmesh();
+        host
+    })
+}
+
 #[test]
 fn each_page_about_an_engine_has_a_test() {
     let root = Path::new(support::ROOT);
-    let mut names = Vec::new();
+    let mut names = vec!["README.md".to_owned()];
     for directory in ["docs/start", "docs/engines", "docs/features", "docs/operate"] {
         let files = fs::read_dir(root.join(directory)).unwrap().map(|entry| entry.unwrap().file_name());
         names.extend(files.map(|name| format!("{directory}/{}", name.to_str().unwrap())));

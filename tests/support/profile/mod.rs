@@ -1,7 +1,7 @@
 //! Host profiles: the ways in which people's machines differ from a bare namespace.
 //!
 //! [`HostTrait`] lists them, and `traits.sh` beside this file gives them to a host. The model test draws a few for each
-//! of its hosts, and `tests/docs` runs the README on hosts that have nearly all.
+//! of its hosts, and `tests/docs` runs the guide on hosts that have nearly all.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
