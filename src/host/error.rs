@@ -4,8 +4,6 @@ use std::io::{self, ErrorKind};
 
 use vxmesh_controlplane::tables::Refusal;
 
-pub(crate) use super::thread_pools::blocking;
-
 /// A sentence for the user, and whose fault it is.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -14,7 +14,7 @@ use super::state::DockerDriver;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::engine::labels;
 use crate::engine::settings::{EngineSettings, SettingSource, pairs};
-use crate::host::error::blocking;
+use crate::host::thread_pools::blocking;
 
 /// Compose keeps a container whose file has not changed.
 const RECREATE: &str = "recreate the container, as with `docker compose up -d --force-recreate`";

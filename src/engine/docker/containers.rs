@@ -20,7 +20,8 @@ use super::{ids, paths};
 use crate::daemon::endpoints::engine::ContainerDescription;
 use crate::daemon::monitor::problem::codes;
 use crate::daemon::monitor::supervisor::Job;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
+use crate::host::thread_pools::blocking;
 
 const EVENTS_JOB: Job =
     Job::of_docker("docker-events", Duration::from_secs(1), "new containers do not get their DNS names or rules")

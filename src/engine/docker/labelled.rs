@@ -27,7 +27,7 @@ use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::daemon::monitor::supervisor::Job;
 use crate::engine::containers::nullable;
 use crate::engine::settings::first_setting;
-use crate::host::error::blocking;
+use crate::host::thread_pools::blocking;
 
 /// Its interval is short, because a container that is created meanwhile is not foreseen.
 const CREATIONS_JOB: Job =

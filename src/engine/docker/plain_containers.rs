@@ -18,8 +18,8 @@ use super::labelled::{has_settings, lists_network};
 use super::network_list::is_provisional;
 use super::state::DockerDriver;
 use crate::engine::settings::SettingSource;
-use crate::host::error::blocking;
 use crate::host::sandbox::container_id;
+use crate::host::thread_pools::blocking;
 
 /// A task of Swarm joins its service without a label of vxmesh.
 fn are_plain(labels: &BTreeMap<String, String>) -> bool {

@@ -26,7 +26,8 @@ use super::{ids, options};
 use crate::daemon::endpoints::engine::EngineEndpoint;
 use crate::daemon::endpoints::engine::bridge_subnet::SubnetMarkers;
 use crate::host::Error;
-use crate::host::error::{blocking, failed};
+use crate::host::error::failed;
+use crate::host::thread_pools::blocking;
 
 /// How long CreateNetwork waits for gossip to bring a network from the Swarm leader.
 const NETWORK_GOSSIP_TIMEOUT: Duration = Duration::from_secs(8);
