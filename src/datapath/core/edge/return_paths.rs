@@ -28,14 +28,21 @@ use crate::wire::vxlan::Vni;
 /// A client with more flows from one port, as a port scan has, counts as live without a look at all of them.
 const MAX_SEARCHED_FLOWS: usize = 64;
 
+/// Which of a flow's packets has created its path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FlowStart {
+    /// A SYN, or any datagram.
+    Opening,
+    /// A later TCP segment, after a restart or an eviction. It may have been the connection's last one.
+    MidStream,
+}
+
 #[derive(Debug)]
 struct ReturnPath<V> {
     by: V,
     seen: Now,
     state: TcpState,
-    /// Whether its first packet was seen. A connection that was picked up in mid-stream may be over: its last packet
-    /// came after a restart.
-    begun: bool,
+    start: FlowStart,
     /// The side whose next ACK shows that the connection is established. Until then, a full table may evict it.
     awaits_ack_of: Option<FlowSide>,
     packets: PacketCount,
@@ -89,6 +96,7 @@ pub(crate) struct SavedPathEntry {
     by: SocketAddr,
     /// As `TcpState::fins`.
     fins: u8,
+    /// Whether the path's start is [`FlowStart::Opening`].
     begun: bool,
     /// Seconds since the last packet.
     age: u32,
@@ -258,7 +266,9 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         if let Some(path) = self.paths.get_mut(&flow_key) {
             let begins_anew = opens && (path.state.is_closing() || is_over(&flow_key, path, now));
             if path.by == by && !begins_anew {
-                path.begun |= opens;
+                if opens {
+                    path.start = FlowStart::Opening;
+                }
                 if path.see(FlowSide::Client, segment, now) {
                     self.eviction.on_closed(flow_key, path.rank(&flow_key));
                 }
@@ -272,30 +282,51 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
             }
             self.forget(&flow_key);
         }
-        self.begin(flow_key, by, segment, now)
+        self.create_path(flow_key, by, segment, now)
     }
 
-    /// Adds the path of a flow that has none, for its client's packet.
+    /// Creates the path of a flow that has none, for a packet of its client. Replies will leave through `by`. Fails if
+    /// the table is full, and no flow can be evicted.
     #[inline]
-    fn begin(&mut self, flow_key: FlowKey, by: V, segment: Option<&TcpSegment>, now: Now) -> Result<(), DropReason> {
-        let was_full = self.paths.len() >= self.limit;
+    fn create_path(
+        &mut self,
+        flow_key: FlowKey,
+        by: V,
+        segment: Option<&TcpSegment>,
+        now: Now,
+    ) -> Result<(), DropReason> {
+        let was_full_before_purge = self.paths.len() >= self.limit;
         self.purge(now);
         if self.paths.len() >= self.limit && !self.evict_for(&flow_key, now) {
             self.refused += 1;
             return Err(DropReason::ReturnPathsFull);
         }
 
-        let begun = segment.is_none_or(TcpSegment::opens);
-        let awaits_ack_of = match begun {
-            true => Some(FlowSide::Client),
-            // This may be the last ACK of an evicted connection, whose new path nothing would ever close.
-            false if was_full => Some(FlowSide::Server),
-            false => None,
+        // Until the awaited ACK arrives, a TCP path counts as a handshake, which a full table may evict.
+        let start = if segment.is_none_or(TcpSegment::opens) { FlowStart::Opening } else { FlowStart::MidStream };
+        let awaits_ack_of = match start {
+            // The client's ACK ends the three-way handshake.
+            FlowStart::Opening => Some(FlowSide::Client),
+            // This may be the last ACK of an evicted connection, whose new path nothing would ever close. Only an
+            // answer shows that the connection is alive.
+            FlowStart::MidStream if was_full_before_purge => Some(FlowSide::Server),
+            // The table had room, so this is an established connection whose path was lost, as in a restart.
+            FlowStart::MidStream => None,
         };
-        self.opened += u64::from(flow_key.is_connection());
-        let state = TcpState::ESTABLISHED;
-        let packets = PacketCount::default();
-        let mut path = ReturnPath { by, seen: now, state, begun, awaits_ack_of, packets, serial: self.opened };
+
+        if flow_key.is_connection() {
+            self.opened += 1;
+        }
+        let mut path = ReturnPath {
+            by,
+            seen: now,
+            // `awaits_ack_of` tracks the handshake, so the TCP state only has to notice the close.
+            state: TcpState::ESTABLISHED,
+            start,
+            awaits_ack_of,
+            packets: PacketCount::default(),
+            serial: self.opened,
+        };
         path.see(FlowSide::Client, segment, now);
         self.insert(flow_key, path);
         Ok(())
@@ -410,7 +441,7 @@ impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
                 let age = now.saturating_sub(path.seen).as_secs() as u32;
                 let by = path.by.into();
                 let fins = path.state.fins();
-                let begun = path.begun;
+                let begun = path.start == FlowStart::Opening;
                 SavedPathEntry { vni, protocol, inside, outside, by, fins, begun, age }
             },
         )
@@ -432,7 +463,7 @@ impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
             by: by(saved.by),
             seen: Now::ZERO,
             state: TcpState::restore(TcpPhase::Open, fins),
-            begun,
+            start: if begun { FlowStart::Opening } else { FlowStart::MidStream },
             awaits_ack_of: None,
             packets: PacketCount::RESTORED,
             serial: 0,
@@ -452,7 +483,8 @@ impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
 
 /// Whether a new connection may replace this one.
 fn yields<V>(flow_key: &FlowKey, path: &ReturnPath<V>, opens: bool, now: Now) -> bool {
-    opens && (path.state.is_closed() || !path.begun || !flow_key.is_connection()) || is_over(flow_key, path, now)
+    let may_have_ended = path.state.is_closed() || path.start == FlowStart::MidStream || !flow_key.is_connection();
+    (opens && may_have_ended) || is_over(flow_key, path, now)
 }
 
 fn is_live<V>(flow_key: &FlowKey, path: &ReturnPath<V>, now: Now) -> bool {

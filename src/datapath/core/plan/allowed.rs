@@ -171,23 +171,35 @@ impl AllowedAddressTable {
         Some(places)
     }
 
-    /// Learns from ARP or ND that a container has an address. The answer to a probe takes the address only from a
-    /// holder that is silent, or back to the container that has announced it last.
-    pub(super) fn confirm_holder(&self, ip: IpAddr, by: Neighbor, is_answer_to_probe: bool, now: Now) {
-        let mut announcer = by;
-        if is_answer_to_probe && let Some(known) = self.holders.by_address.load().get(&ip) {
-            let is_held = known.state.load(Relaxed) != HOLDER_SILENT && self.may_have(ip, &known.by);
-            if is_held && by != known.by && by != known.announcer {
-                return;
+    /// Learns from ARP or ND that `claimant` has an address, and postpones the next probe.
+    ///
+    /// A container that speaks up unasked, as keepalived does at a failover, always becomes the holder. An answer to a
+    /// probe counts for less, because a former holder may still have the address, and then answers too.
+    pub(super) fn confirm_holder(&self, ip: IpAddr, claimant: Neighbor, is_answer_to_probe: bool, now: Now) {
+        let last_announcer = match self.holders.by_address.load().get(&ip) {
+            Some(entry) if is_answer_to_probe => {
+                if !self.accepts_probe_answer(ip, entry, claimant) {
+                    return;
+                }
+                // An answer is no announcement. The last announcer gets the address back if it answers again.
+                entry.announcer
             }
-            announcer = known.announcer;
-        }
-        self.store_holder(ip, by, announcer);
+            _ => claimant,
+        };
+        self.store_holder(ip, claimant, last_announcer);
 
+        // The entry is missing if the table had no room for it.
         if let Some(entry) = self.holders.by_address.load().get(&ip) {
             entry.probe_due_ms.store(millis(now + HOLDER_REACHABLE_TIME), Relaxed);
             entry.state.store(HOLDER_CONFIRMED, Relaxed);
         }
+    }
+
+    /// Whether a container keeps or gets an address by answering a probe. The holder and the last announcer always do.
+    /// Another candidate does only if the holder has fallen silent, or may no longer have the address.
+    fn accepts_probe_answer(&self, ip: IpAddr, entry: &HolderEntry, claimant: Neighbor) -> bool {
+        let is_holder_gone = entry.state.load(Relaxed) == HOLDER_SILENT || !self.may_have(ip, &entry.by);
+        is_holder_gone || claimant == entry.by || claimant == entry.announcer
     }
 
     /// Learns that a container holds an address.
