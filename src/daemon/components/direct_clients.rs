@@ -70,7 +70,7 @@ impl<'a> DirectDrain<'a> {
         let expiry = drain.last_deadline().min(began + DNS_CACHE_TIME);
 
         if Instant::now() < expiry
-            && let Ok(cached) = timeout_at(expiry, drain.cached_backends()).await
+            && let Ok(cached) = timeout_at(expiry, drain.backends_in_dns_caches()).await
             && let Some(deadline) = cached.iter().filter_map(|id| drain.deadlines.get(id)).max()
         {
             drain.cached_until = expiry.min(*deadline);
@@ -118,26 +118,32 @@ impl<'a> DirectDrain<'a> {
         }
     }
 
-    /// The backends whose addresses clients may have cached: those of `dnsrr`, and those with recent direct clients.
-    async fn cached_backends(&self) -> Vec<Id> {
+    /// The backends whose own addresses may be in a client's DNS cache, so that the drain must wait for the TTL: those
+    /// of a `dnsrr` service, and those to which a client has lately connected directly. A backend can appear twice.
+    async fn backends_in_dns_caches(&self) -> Vec<Id> {
+        // The backends' host knows whether a backend has had clients, but not which address they have connected to.
         let clients = self.ask_for_clients().await.unwrap_or_default();
-        let has_recent = clients.iter().map(|clients| (clients.backend, clients.has_recent)).into_map();
-        let (mut cached, mut undecided): (Vec<Id>, Vec<Id>) = {
+        let idle = clients.iter().filter(|it| !it.has_recent).map(|it| it.backend).into_set();
+        let recently_used = clients.iter().filter(|it| it.has_recent).map(|it| it.backend).into_set();
+
+        let (mut cached, mut behind_vip): (Vec<Id>, Vec<Id>) = {
             let tables = &self.shared.lock().node.tables;
             self.deadlines.keys().copied().partition(|id| mode_of(tables, id) == Some(Mode::Dnsrr))
         };
-        undecided.retain(|id| has_recent.get(id) != Some(&false));
-        if undecided.is_empty() {
+        // If that host has not answered, no backend is known to be idle, and all remain.
+        behind_vip.retain(|id| !idle.contains(id));
+        if behind_vip.is_empty() {
             return cached;
         }
 
-        let hosts = self.hosts_of_possible_clients(&undecided);
-        let queries = hosts.into_iter().map(|host| self.ask_for_direct_use(host, undecided.clone())).collect();
+        // Only a client's own host sees whether it has bypassed the virtual IP.
+        let hosts = self.hosts_of_possible_clients(&behind_vip);
+        let queries = hosts.into_iter().map(|host| self.ask_for_direct_use(host, behind_vip.clone())).collect();
         for answer in self.shared.query_cluster(queries).await {
             match answer {
-                Ok(used) => cached.extend(used),
+                Ok(used_directly) => cached.extend(used_directly),
                 // That host cannot tell, so any recent client may have been a direct one.
-                Err(_) => cached.extend(undecided.iter().filter(|id| has_recent.get(*id) == Some(&true))),
+                Err(_) => cached.extend(behind_vip.iter().filter(|id| recently_used.contains(id))),
             }
         }
         cached
