@@ -26,15 +26,7 @@ impl ReplicaLab {
         there.ok("service create web --network shop");
         wait_until("the service is known", || here.status().services == 1);
         let first = named(&hosts, 0, "shop", "shop-web-1", "--service web");
-
-        // Without a default name, the endpoint gets the names that it would get under Docker.
-        let second = Netns::new("box");
-        let request = json!({
-            "network": "shop", "sandbox": {"netns": second.name()}, "service": "web",
-            "default_name": "", "aliases": ["shop-web-1", "replica"],
-        });
-        let attached = there.api("POST", "/v1/endpoints", &request).body;
-        let id = attached["name"].as_str().unwrap_or_else(|| panic!("{attached}")).to_owned();
+        let (second, id) = attach_namesake(there, ["shop-web-1", "replica"], Some("web"));
         wait_backends(&hosts, "web", 2);
         there.ok(&format!("policy deny {id} 198.51.100.9"));
         wait_until("the rule is known", || here.ok("policy ls").contains("deny"));
@@ -43,6 +35,17 @@ impl ReplicaLab {
         wait_flow(here, "", |flow| flow.source.name == id);
         ReplicaLab { hosts, id, _containers: [first, second] }
     }
+}
+
+/// Attaches a container whose name, the first alias, is taken. Returns it and the name of its endpoint.
+fn attach_namesake(host: &Host, aliases: [&str; 2], service: Option<&str>) -> (Netns, String) {
+    let ns = Netns::new("box");
+    // Without a default name, the endpoint gets the names that it would get under Docker.
+    let request = json!({
+        "network": "shop", "sandbox": {"netns": ns.name()}, "service": service, "default_name": "", "aliases": aliases,
+    });
+    let attached = host.api("POST", "/v1/endpoints", &request).body;
+    (ns, attached["name"].as_str().unwrap_or_else(|| panic!("{attached}")).to_owned())
 }
 
 #[test]
@@ -100,5 +103,10 @@ mod long {
         assert_eq!(browser.text("#workloads").matches("shop-web-1").count(), 2);
         assert!(!browser.text("body").contains(id), "{}", browser.text("body"));
         browser.picture("replicas");
+
+        // Replicas without a service of vxmesh are one workload too.
+        let _first = named(hosts, 0, "shop", "shop-job-1", "--alias job");
+        let _second = attach_namesake(&hosts[1], ["shop-job-1", "job"], None);
+        browser.wait_text("#workloads [data-key='group shop-job']", "2 containers on 2 hosts");
     }
 }
