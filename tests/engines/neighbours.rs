@@ -78,6 +78,13 @@ fn since_docker_28_a_label_or_a_rule_takes_the_bridge_only_from_its_own_containe
     assert_eq!(host.run("docker logs labelled; docker logs --tail 2 ruled"), ["closed"; 4].join("\n"));
     host.run("! vxmesh status | grep bridge");
 
+    // Docker would put the bridge back when the network with the gateway goes.
+    host.run("vxmesh network create zside");
+    eventually(host, "docker network inspect zside");
+    host.run(&format!("{RUN} --name leaving --network shop --network name=zside,driver-opt=allow=any busybox web"));
+    host.run("docker network disconnect zside leaving");
+    assert!(!has_bridge(host, "leaving"));
+
     // A cgroup with the id of a plain container proves nothing.
     let parent = "--cgroup-parent /$CGROUP/$(docker inspect --format '{{.Id}}' early)";
     host.run(&format!("{RUN} --name nested --network shop {parent} --label vxmesh.allow=any busybox web"));

@@ -17,6 +17,7 @@ use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::tables::SERVICE_LABEL;
 
 use super::api::{DockerApi, DockerApiError};
 use super::events::{DockerEventActor, DockerEvents};
@@ -336,9 +337,11 @@ impl DockerDriver {
         let labels = {
             let known = self.known();
             let networks = known.labelled.values().flatten().flatten().chain(&known.parked_networks);
+            // After a downgrade, 0.8 needs this list to keep a backend whose image is gone.
+            let own_service = known.image_labels.iter().filter(|(_, of_image)| !of_image.contains(SERVICE_LABEL));
             StoredLabels {
                 networks: networks.cloned().into_set(),
-                own_service_labels: known.own_service_labels.clone(),
+                own_service_labels: own_service.map(|(id, _)| id).chain(&known.own_service_labels).cloned().into_set(),
                 plain_containers: known.plain_containers.clone(),
                 image_labels: known.image_labels.clone(),
             }

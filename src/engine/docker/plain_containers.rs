@@ -33,57 +33,50 @@ fn has_plain_settings(container: &ContainerInspect) -> bool {
 }
 
 impl DockerDriver {
-    /// Whether the container that is joining with this namespace is known to be plain. Blocks.
-    pub(super) fn is_plain_sandbox(&self, sandbox: &Path) -> bool {
+    /// Whether the container with this namespace, which is joining the network `joining`, is known to be plain. Blocks.
+    pub(super) fn is_plain_sandbox(&self, sandbox: &Path, joining: &Id) -> bool {
         // Such a Docker shows the process only at `network connect`, so the next restart would take the bridge away.
         if self.api.is_before_docker_28() {
             return false;
         }
-        container_id::find(sandbox).is_some_and(|id| self.is_plain(&id))
+        container_id::find(sandbox).is_some_and(|id| self.is_plain(&id, joining))
     }
 
-    /// Whether a container is known to be plain. Blocks.
-    pub(super) fn is_plain(&self, id: &str) -> bool {
+    /// Whether a container is known to be plain, apart from what the network `joining` gives it. Blocks.
+    pub(super) fn is_plain(&self, id: &str, joining: &Id) -> bool {
         if self.control.container_has_rules(id) {
             return false;
         }
 
         // A dockerd that is starting answers only after it has started its containers.
         let can_ask = self.known().containers.is_some();
-        let inspected = self.known().plain_containers.get(id).cloned();
         let listed = if can_ask { self.labels_and_networks(id) } else { None };
-        match (listed, inspected) {
-            (Some((labels, networks)), inspected) => {
-                are_plain(&labels) && !self.may_get_rules_from(&networks, &inspected.unwrap_or_default())
-            }
-            (None, Some(inspected)) => !self.may_get_rules_from(&inspected, &inspected),
-            (None, None) => false,
-        }
-    }
+        let inspected = self.known().plain_containers.get(id).cloned();
+        let networks = match (listed, &inspected) {
+            (Some((labels, networks)), _) if are_plain(&labels) => networks,
+            (None, Some(inspected)) => inspected.clone(),
+            _ => return false,
+        };
 
-    /// Whether a container's later Joins may bring rules. An inspection has shown that it has no settings as options of
-    /// the networks `inspected`; dockerd's list shows no options.
-    fn may_get_rules_from(&self, networks: &BTreeSet<String>, inspected: &BTreeSet<String>) -> bool {
-        if networks.len() < 2 {
-            return false;
-        }
-        let uninspected: BTreeSet<String> = networks.difference(inspected).cloned().into_set();
-        self.control.all_networks().iter().any(|network| {
-            // Options of any other network are safe: its Join names a gateway, and Docker then removes the bridge.
-            let may_have_options = network.internal && self.may_be_among(network, &uninspected);
-            may_have_options || (self.control.network_has_rules(&network.id) && self.may_be_among(network, networks))
-        })
+        // Its other networks may join later, and bring rules: their own, or those of a `driver-opt`. Only an inspection
+        // shows these options, and dockerd answers none during Join.
+        let uninspected = &networks - &inspected.unwrap_or_default();
+        let may_bring_rules = |other: &NetworkRecord| {
+            self.may_be_among(other, &uninspected)
+                || (self.control.network_has_rules(&other.id) && self.may_be_among(other, &networks))
+        };
+        networks.len() == 1 || !self.control.all_networks().iter().filter(|it| it.id != *joining).any(may_bring_rules)
     }
 
     /// Whether one of a container's `networks`, as dockerd lists them, may be this network of the cluster.
     fn may_be_among(&self, network: &NetworkRecord, networks: &BTreeSet<String>) -> bool {
         let known = self.known();
         let name = known.network_settings.get(&network.id).map_or(&network.name, |settings| &settings.name);
+        // A network that this dockerd has just created may have any name: the cluster learns it a moment later.
+        let may_have_any_name = is_provisional(name) && !networks.is_empty();
         let mut docker_ids = known.networks.iter().filter(|(_, id)| **id == network.id);
-        // A new network gets its name a moment after its creation.
-        (is_provisional(name) && !networks.is_empty())
-            || networks.contains(name)
-            || docker_ids.any(|(docker_id, _)| lists_network(networks, docker_id, name))
+        networks.contains(name)
+            || docker_ids.any(|(docker_id, _)| may_have_any_name || lists_network(networks, docker_id, name))
     }
 
     /// Stores whether a container on our networks is plain by its labels and options, for its next Join.

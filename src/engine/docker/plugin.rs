@@ -298,11 +298,12 @@ impl DockerDriver {
         let has_rules = !interface.settings.is_empty()
             || self.control.network_has_rules(&network.id)
             || self.control.must_avoid_engine_bridge(sandbox);
+        let is_known_to_be_plain = || scope == DriverScope::Host && self.is_plain_sandbox(sandbox, &network.id);
         match (has_rules, self.any_container_may_have_rules(scope, docker_id, network)) {
             (true, true) => ExpectedRules::KnownAndFromLabels,
             (true, false) => ExpectedRules::Known,
             (false, false) => ExpectedRules::None,
-            (false, true) if scope == DriverScope::Host && self.is_plain_sandbox(sandbox) => ExpectedRules::None,
+            (false, true) if is_known_to_be_plain() => ExpectedRules::None,
             (false, true) => ExpectedRules::OfAnyNeighbour,
         }
     }

@@ -25,7 +25,7 @@ const IMAGE_LABELS_PREFIX: &str = "image_labels/";
 pub(crate) struct StoredLabels {
     /// The engine's networks on which containers have settings among their labels, or are stopped with rules.
     pub(crate) networks: BTreeSet<String>,
-    /// The ids of the containers of which 0.8 has found that their label `vxmesh.service` is not their image's.
+    /// The ids of containers that have no label `vxmesh.service` from their image. 0.8 has only this list.
     pub(crate) own_service_labels: BTreeSet<String>,
     /// The containers on our networks whose labels and options ask for no settings and no service, by id, each with the
     /// networks that it had when it was last inspected.

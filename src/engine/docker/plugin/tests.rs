@@ -346,13 +346,13 @@ async fn a_container_is_plain_only_if_dockerd_or_the_store_says_so() {
             json!({ "Id": "task", "Labels": { "com.docker.swarm.service.id": "abc" } }),
         ];
         let ids = ["plain", "allowlist", "backend", "task", "unlisted"];
-        assert_eq!(ids.map(|id| host.docker.is_plain(id)), [true, false, false, false, false]);
+        assert_eq!(ids.map(|id| host.docker.is_plain(id, &host.shop)), [true, false, false, false, false]);
 
         host.docker.known().plain_containers.insert("stored".to_owned(), ["front".to_owned()].into());
         tokio::runtime::Handle::current().block_on(host.docker.store_labelled());
         host.restart();
 
-        assert_eq!(["stored", "unlisted"].map(|id| host.docker.is_plain(id)), [true, false]);
+        assert_eq!(["stored", "unlisted"].map(|id| host.docker.is_plain(id, &host.shop)), [true, false]);
     })
     .await;
 }
@@ -360,11 +360,12 @@ async fn a_container_is_plain_only_if_dockerd_or_the_store_says_so() {
 #[tokio::test]
 async fn a_container_is_not_plain_if_another_of_its_networks_may_give_it_rules() {
     with_host(|mut host| {
-        for (number, name, internal) in [(1, "front", false), (2, "side", false), (3, "back", true)] {
-            let subnets = vec![format!("10.202.{number}.0/24").parse().unwrap()];
-            let new = NewNetwork { name: name.into(), internal, subnets, ..Default::default() };
-            host.docker.control.provide_network(&new, [number; 32]).unwrap();
-        }
+        let [front, ..] =
+            [(1, "front", false), (2, "side", false), (3, "back", true)].map(|(number, name, internal)| {
+                let subnets = vec![format!("10.202.{number}.0/24").parse().unwrap()];
+                let new = NewNetwork { name: name.into(), internal, subnets, ..Default::default() };
+                host.docker.control.provide_network(&new, [number; 32]).unwrap().id
+            });
         let remember = |host: &MockDockerHost, second: &str, options: Value| {
             let joined = |options| json!({ "NetworkID": "", "EndpointID": "", "DriverOpts": options });
             let networks = json!({ "Networks": { "front": joined(json!(null)), second: joined(options) } });
@@ -377,18 +378,18 @@ async fn a_container_is_not_plain_if_another_of_its_networks_may_give_it_rules()
         let ids = ["side", "bridge", "back", "shop"];
         let listed = |id| json!({ "Id": id, "NetworkSettings": { "Networks": { "front": {}, id: {} } } });
         host.lists.lock().unwrap().containers = ids.map(listed).into();
-        assert_eq!(ids.map(|id| host.docker.is_plain(id)), [true, true, false, false]);
+        assert_eq!(ids.map(|id| host.docker.is_plain(id, &front)), [false, true, false, false]);
 
         for id in ids {
             remember(&host, id, json!({}));
         }
-        assert_eq!(ids.map(|id| host.docker.is_plain(id)), [true, true, true, false]);
+        assert_eq!(ids.map(|id| host.docker.is_plain(id, &front)), [true, true, true, false]);
         remember(&host, "back", json!({ "allow": "a.org" }));
-        assert!(!host.docker.is_plain("back"));
+        assert!(!host.docker.is_plain("back", &front));
 
         tokio::runtime::Handle::current().block_on(host.docker.store_labelled());
         host.restart();
-        assert_eq!(ids.map(|id| host.docker.is_plain(id)), [true, true, false, false]);
+        assert_eq!(ids.map(|id| host.docker.is_plain(id, &front)), [true, true, false, false]);
     })
     .await;
 }
