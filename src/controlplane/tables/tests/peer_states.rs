@@ -285,3 +285,28 @@ fn a_new_service_gets_the_port_of_a_container_whose_host_is_long_dead() {
     tables.put_endpoint(backend(1, 12, "10.1.0.12", SECOND_HOST, 2));
     assert_eq!(port_targets(&mut tables), [ip("10.1.0.100")]);
 }
+
+#[test]
+fn a_paused_backend_has_a_substitute_only_if_that_can_take_its_clients() {
+    use BackendHealth::{Draining, Ready, Unhealthy};
+    let mut tables = two_networks();
+    put(&mut tables, ServiceRecord { networks: vec![id(1), id(5)], ..service(2, "shop") }, &["10.1.0.100"]);
+    tables.put_endpoint(backend(5, 13, "10.5.0.13", FIRST_HOST, 2));
+
+    for (states, expected) in [
+        ([Ready, Unhealthy], [false, true]),
+        ([Ready, Draining], [false, true]),
+        ([Draining, Ready], [true, false]),
+        ([Draining, Draining], [false, true]),
+        ([Ready, Ready], [true, true]),
+    ] {
+        for (n, host, standing) in [(11, FIRST_HOST, states[0]), (12, SECOND_HOST, states[1])] {
+            let service = Some(ServiceMembership { standing, ..of(2) });
+            tables.put_endpoint(EndpointRecord { service, ..backend(1, n, &format!("10.1.0.{n}"), host, 2) });
+        }
+        assert_eq!([11, 12].map(|n| tables.has_substitute(&id(n))), expected, "{states:?}");
+    }
+
+    tables.set_peer_states([(ip(SECOND_HOST), PeerState::GONE)].into());
+    assert!(!tables.has_substitute(&id(11)));
+}
