@@ -28,6 +28,7 @@ impl NodeState {
                 Ok(_) => {
                     Refusal::NotFound(format!("endpoint {} is on host {host}, which does not answer", absent.name))
                 }
+                // There is no wrong match to prevent, and callers tell "not found" from "ambiguous" by this error.
                 Err(refusal) => refusal,
             });
         }

@@ -124,12 +124,14 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, mut gossip_driver: Joi
         }
 
         // Select the address again after a netlink event, a change of peers, or a sign that the address is lost, all of
-        // which `suspicion` tracks. Without a subscription, a change would go unnoticed, so every round refreshes.
+        // which `suspicion` tracks, and after a change of the routes that the last selection has read. Without a
+        // subscription, a change would go unnoticed, so every round refreshes.
         let needs_refresh = suspicion.take(&control) || routes.is_outdated() || netlink_events.is_none();
         job.run(async {
             if needs_refresh {
                 refresh_and_rebind(&control, &mut routes, &mut gossip_driver).await?;
             }
+            // Where a network's MTU has risen with a path's, raise that of its containers' interfaces too.
             if !control.lock().grown_networks.is_empty() {
                 let resizer = control.clone();
                 blocking_reserved(&TRAFFIC_THREADS, move || resizer.grow_interfaces()).await?;

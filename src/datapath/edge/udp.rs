@@ -319,21 +319,21 @@ impl UdpProxy {
         Some(flow)
     }
 
-    /// Reports the ICMP errors in a socket's error queue. `too_big` is the flow that has just got EMSGSIZE: the
-    /// kernel's own error names neither the peer's port nor the source address.
+    /// Reports the errors in a socket's error queue to the daemon. An ICMP error identifies its flow. A local MTU error
+    /// lacks the peer's port and the source address, so it goes to `too_big`, the flow that has just got EMSGSIZE.
     pub(super) fn report_errors(&self, port: u32, too_big: Option<EdgeFlowId>, shared: &mut EdgeContext) {
         let Some(socket) = self.ports.get(port).map(|port| &port.socket) else { return };
-        let mut own = None;
+        let mut local_mtu_report = None;
         while let Ok(returned) = next_error(socket) {
             let Some(returned) = returned else { continue };
             if let Some(flow) = too_big.filter(|_| returned.is_local()) {
-                own = Some(returned.report(flow));
+                local_mtu_report = Some(returned.report(flow));
             } else if let Some(flow) = self.flows.of_peer(port, returned.to, returned.source) {
                 shared.link.report(&returned.report(*flow));
             }
         }
-        // One is enough for the whole batch.
-        if let Some(report) = own {
+        // A send of several datagrams may queue a local error for each. One report is enough.
+        if let Some(report) = local_mtu_report {
             shared.link.report(&report);
         }
     }

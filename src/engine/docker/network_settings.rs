@@ -120,8 +120,8 @@ pub(super) fn has_subnet(network: &NetworkRecord, net: IpNet) -> bool {
     network.pools.iter().any(|pool| pool.net == net)
 }
 
-/// Whether a command has given `older`, or a service on it, a rule that its namesake `newer` lacks. Rules that have not
-/// arrived yet count.
+/// Whether a container on `newer` would escape a rule of its namesake `older`, or of a service on `older`. Rules from
+/// the options with which `older` was created do not count. Rules that have not reached this host yet do.
 pub(super) fn escapes_rules(node: &NodeState, newer: &NetworkRecord, older: &NetworkRecord) -> bool {
     // On `newer`, a labelled container would not join such a service, and so would start without its rules.
     let mut left_behind = node.tables.services().filter(|it| it.is_on(&older.id) && !it.is_on(&newer.id));
@@ -132,8 +132,9 @@ pub(super) fn escapes_rules(node: &NodeState, newer: &NetworkRecord, older: &Net
     let subject = Subject::Network(older.id);
     let enforced = rule_texts(node.tables.rules_of(&subject).iter().filter(|rule| !rule.dry_run));
     let of_newer = rule_texts(node.tables.rules_of(&Subject::Network(newer.id)));
-    node.tables.awaits_rules(&subject)
-        || enforced.difference(&declared_rules(node, older)).any(|rule| !of_newer.contains(rule))
+    let from_creation_options = declared_rules(node, older);
+    let mut added_by_command = enforced.difference(&from_creation_options);
+    node.tables.awaits_rules(&subject) || added_by_command.any(|rule| !of_newer.contains(rule))
 }
 
 /// The rules among the options with which Docker has created a network.

@@ -319,9 +319,10 @@ impl DockerDriver {
         let remaining: Vec<Value> = self.api.get(&format!("/containers/json?all=1&filters={filters}")).await?;
         let has_removed_container = self.has_just_removed_container(project, &network.id);
 
-        // A project without containers need not be going down: after `down` and an edit, `up` removes the network
-        // that has just come back. So unless a container was removed too, give `up` the time for its next step.
-        if !has_removed_container && unlisted_since.elapsed() < RECREATION_STEP_TIMEOUT {
+        // The project may be empty from an earlier `down`, after which this daemon has restored the network. If `up` is
+        // now replacing that network, it needs a moment to create the new one.
+        let was_already_empty = remaining.is_empty() && !has_removed_container;
+        if was_already_empty && unlisted_since.elapsed() < RECREATION_STEP_TIMEOUT {
             return Ok(false);
         }
         Ok(is_project_down(&remaining, &network.name, has_removed_container))

@@ -253,6 +253,8 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         self.try_record(flow_key, by, segment, now).is_ok()
     }
 
+    /// Records a client's packet, whose replies must leave through `by`. If its key has a path, the packet continues
+    /// that flow, replaces it, or clashes with it. Also fails if the table is full.
     fn try_record(
         &mut self,
         flow_key: FlowKey,
@@ -265,7 +267,9 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
 
         if let Some(path) = self.paths.get_mut(&flow_key) {
             let begins_anew = opens && (path.state.is_closing() || is_over(&flow_key, path, now));
-            if path.by == by && !begins_anew {
+            let continues_flow = path.by == by && !begins_anew;
+            if continues_flow {
+                // A path that began mid-stream yields to any new connection. After a SYN, it no longer may.
                 if opens {
                     path.start = FlowStart::Opening;
                 }
@@ -275,7 +279,8 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
                 return Ok(());
             }
 
-            // A client may use its port again at once, and for another host.
+            // A new flow wants the key, as when a client uses its port again at once. By the same path, it always
+            // replaces the old flow. By another host's, it does so only if the old flow may have ended.
             let gives_way = yields(&flow_key, path, opens, now) || path.rank(&flow_key).is_finished_exchange(now);
             if path.by != by && !gives_way {
                 return Err(DropReason::FlowClash);

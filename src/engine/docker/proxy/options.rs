@@ -16,6 +16,7 @@ use crate::engine::settings::{self, EngineSettings, SettingSource};
 /// Checks a network that is about to be created.
 pub(super) fn check(network: &Value) -> Result<(), ProxyError> {
     settings::check_network_labels(labels(network).keys()).map_err(refused)?;
+    // The standalone driver checks the rest itself, in time for dockerd's answer. Other drivers are not ours.
     if network["Driver"] != SWARM_DRIVER {
         return Ok(());
     }
@@ -23,6 +24,7 @@ pub(super) fn check(network: &Value) -> Result<(), ProxyError> {
     let mut subnets = network["IPAM"]["Config"].as_array().into_iter().flatten();
     // Swarm's networks have no IPv6 subnets.
     check_ipv6_option(&options, &[])
+        // Only for its validation of the options.
         .and_then(|()| translate(&mut options))
         .and_then(|_| subnets.try_for_each(check_subnet))
         .map_err(|why| ProxyError(StatusCode::BAD_REQUEST, why.to_string()))
