@@ -376,7 +376,7 @@ async fn a_container_is_not_plain_if_another_of_its_networks_may_give_it_rules()
         };
         // Each container is called as its second network. `shop` has a rule, and `bridge` is another driver's.
         let ids = ["side", "bridge", "back", "shop"];
-        let listed = |id| json!({ "Id": id, "NetworkSettings": { "Networks": { "front": {}, id: {} } } });
+        let listed = |id: &str| json!({ "Id": id, "NetworkSettings": { "Networks": { "front": {}, id: {} } } });
         host.lists.lock().unwrap().containers = ids.map(listed).into();
         assert_eq!(ids.map(|id| host.docker.is_plain(id, &front)), [false, true, false, false]);
 
