@@ -2,15 +2,13 @@
 //!
 //! Join names no container, and dockerd describes one only when its process runs. But the event of its creation comes
 //! long before Join, and has the labels. On the networks of such containers, Join therefore pauses each new endpoint
-//! until it is described, and gives it no bridge, unless [`super::plain_containers`] recognizes it. The events have a
-//! stream of their own, because the task of [`super::containers`] waits for containers that are starting.
+//! until it is described, and gives it no bridge, unless [`super::plain_containers`] recognizes it.
+//! [`super::creations`] follows the events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Method;
-use hyper::body::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -20,25 +18,16 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::SERVICE_LABEL;
 
 use super::api::{DockerApi, DockerApiError};
-use super::events::{DockerEventActor, DockerEvents};
 use super::inspect::service_of_label;
 use super::state::DockerDriver;
 use crate::client::encode;
 use crate::daemon::endpoints::engine::labels::StoredLabels;
-use crate::daemon::monitor::supervisor::Job;
 use crate::engine::containers::nullable;
 use crate::engine::settings::first_setting;
 use crate::host::thread_pools::blocking;
 
-/// Its interval is short, because a container that is created meanwhile is not foreseen.
-const CREATIONS_JOB: Job =
-    Job::of_docker("docker-labels", Duration::from_millis(100), "new containers may start without their rules")
-        .may_hang("it follows Docker's event stream for as long as dockerd runs");
-/// `{"type":["container"],"event":["create","destroy"]}`.
-const CREATION_EVENTS_PATH: &str =
-    "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22destroy%22%5D%7D";
 /// Unlike an inspection, a list waits for no container.
-const ALL_CONTAINERS_PATH: &str = "/containers/json?all=1";
+pub(super) const ALL_CONTAINERS_PATH: &str = "/containers/json?all=1";
 /// How long Join waits for a list.
 const JOIN_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// With more ids, all containers are listed, since a URL has a limited length.
@@ -51,8 +40,8 @@ const MAX_NETWORKS_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ListedContainer {
-    id: String,
+pub(super) struct ListedContainer {
+    pub(super) id: String,
     #[serde(default, deserialize_with = "nullable")]
     names: Vec<String>,
     #[serde(default)]
@@ -82,9 +71,15 @@ struct ListedNetworks {
 }
 
 impl ListedContainer {
-    fn labelled(self) -> Option<(String, Option<BTreeSet<String>>)> {
+    pub(super) fn labelled(self) -> Option<(String, Option<BTreeSet<String>>)> {
         let networks = self.next_networks();
         has_settings(&self.labels).then_some((self.id, Some(networks)))
+    }
+
+    /// Whether its next Join needs what only an inspection shows: its image's labels, or the options of its other
+    /// networks. A container that runs is inspected anyway.
+    pub(super) fn needs_inspection(&self) -> bool {
+        self.state != "running" && (has_settings(&self.labels) || self.next_networks().len() > 1)
     }
 
     /// The networks that the container joins at its next start. Without any, dockerd may go back to the first one.
@@ -125,23 +120,6 @@ async fn list_containers(api: &DockerApi, ids: &[String]) -> Result<Vec<ListedCo
     let wanted: BTreeSet<&String> = ids.iter().into_set();
     listed.retain(|container| wanted.contains(&container.id));
     Ok(listed)
-}
-
-/// Follows dockerd until the runtime shuts down.
-pub(super) async fn run(docker: Arc<DockerDriver>) {
-    let mut job = docker.control.supervisor.runner(CREATIONS_JOB);
-    loop {
-        job.run(async {
-            tokio::select! {
-                followed = docker.follow_creations() => followed.or_else(DockerApiError::unless_away),
-                () = docker.follow_networks() => Ok(()),
-            }
-        })
-        .await;
-        // A dockerd that restarts cannot be asked about its containers until it has started them.
-        docker.known().containers = None;
-        job.pause().await;
-    }
 }
 
 impl DockerDriver {
@@ -212,7 +190,7 @@ impl DockerDriver {
 
     /// Keeps the networks of the containers that have settings, or are stopped with rules. A dockerd that restarts
     /// starts such containers before it can be asked about them. Never returns.
-    async fn follow_networks(self: &Arc<DockerDriver>) {
+    pub(super) async fn follow_networks(self: &Arc<DockerDriver>) {
         let mut pause = NETWORKS_POLL_INTERVAL;
         loop {
             sleep(pause).await;
@@ -244,73 +222,8 @@ impl DockerDriver {
         Some(self.control.read_node(|node, _| node.stopped_with_rules(&containers)))
     }
 
-    /// Keeps the lists of all containers and of those with settings, for as long as the stream of events lasts.
-    async fn follow_creations(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
-        let mut events = DockerEvents::new(self.api.open(Method::GET, CREATION_EVENTS_PATH, "", Bytes::new()).await?);
-        let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
-        let ids: BTreeSet<String> = listed.iter().map(|container| container.id.clone()).into_set();
-        self.known().own_service_labels.retain(|id| ids.contains(id));
-        self.known().plain_containers.retain(|id, _| ids.contains(id));
-        self.known().image_labels.retain(|id, _| ids.contains(id));
-        // A container that runs is inspected anyway. With one network, the list shows whether it is plain.
-        let unread = listed.iter().filter(|container| {
-            container.state != "running" && (has_settings(&container.labels) || container.next_networks().len() > 1)
-        });
-        tokio::spawn(self.clone().learn_settings(unread.map(|container| container.id.clone()).collect()));
-        self.known().labelled = listed.into_iter().filter_map(ListedContainer::labelled).into_map();
-        // Last, because Join then takes the keys of `labelled` for dockerd's ids.
-        self.known().containers = Some(ids);
-        self.store_labelled_later();
-
-        while let Some(event) = events.next().await {
-            let DockerEventActor { id, attributes } = event.actor;
-            if event.action == "create" {
-                self.note_creation(id, &attributes);
-            } else {
-                self.forget_container(&id);
-                self.note_removal(&attributes);
-            }
-        }
-        Ok(())
-    }
-
-    fn note_creation(self: &Arc<DockerDriver>, id: String, labels: &BTreeMap<String, String>) {
-        self.known().containers.get_or_insert_default().insert(id.clone());
-        if has_settings(labels) {
-            self.known().labelled.insert(id.clone(), None);
-            tokio::spawn(self.clone().find_networks(vec![id.clone()]));
-        }
-        tokio::spawn(self.clone().learn_settings(vec![id]));
-    }
-
-    fn forget_container(self: &Arc<DockerDriver>, id: &str) {
-        let was_stored = {
-            let mut known = self.known();
-            known.containers.get_or_insert_default().remove(id);
-            known.own_service_labels.remove(id);
-            known.image_labels.remove(id);
-            known.labelled.remove(id).is_some() | known.plain_containers.remove(id).is_some()
-        };
-        self.control.forget_container(id);
-        if was_stored {
-            self.store_labelled_later();
-        }
-    }
-
-    /// Inspects containers before their next start, when it is too late: dockerd answers no inspection during Join, and
-    /// the image may be gone by then. What fails here is tried again once the container runs.
-    async fn learn_settings(self: Arc<DockerDriver>, ids: Vec<String>) {
-        for id in ids {
-            let Ok(container) = self.container(&id).await else { continue };
-            self.remember_if_plain(&container);
-            if has_settings(&container.config.labels) {
-                _ = self.labels_of_image(&container).await;
-            }
-        }
-    }
-
     /// Updates the networks of these containers with settings. After a failure, dockerd's last answer stays.
-    async fn find_networks(self: Arc<DockerDriver>, ids: Vec<String>) {
+    pub(super) async fn find_networks(self: Arc<DockerDriver>, ids: Vec<String>) {
         for container in list_containers(&self.api, &ids).await.unwrap_or_default() {
             self.note_networks(&container.id, container.next_networks());
         }

@@ -26,6 +26,8 @@
 //! | `containers` | names, aliases and services of this host's containers |
 //! | `network_order` | tells the resolver the order of a container's networks, and its names on Docker's own |
 //! | `events` | reads dockerd's event stream |
+//! | `backend_health` | a container's state as a backend |
+//! | `creations` | follows the creations and removals of containers |
 //! | `labelled`, `container_labels` | foresees containers with rules among their labels; applies labels |
 //! | `plain_containers` | recognizes containers without rules at Join, so that they keep Docker's bridge |
 //! | `reported` | the containers whose labels are compared with what is in force |
@@ -52,6 +54,7 @@ mod container_labels;
 mod containers;
 pub(crate) mod context;
 mod context_socket;
+mod creations;
 mod events;
 pub(crate) mod helper;
 mod host_ports;
@@ -103,7 +106,7 @@ pub(super) fn start(control: Arc<Control>, socket: PathBuf) -> Result<(), Error>
 
 fn start_jobs(docker: Arc<DockerDriver>) {
     tokio::spawn(containers::run(docker.clone()));
-    tokio::spawn(labelled::run(docker.clone()));
+    tokio::spawn(creations::run(docker.clone()));
     tokio::spawn(standalone::run(docker.clone()));
     tokio::spawn(problems::run(docker.clone()));
     tokio::spawn(host_ports::run(docker.clone()));

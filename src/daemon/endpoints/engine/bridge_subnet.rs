@@ -28,8 +28,8 @@ pub(crate) struct SubnetMarkers {
 impl SubnetMarkers {
     /// A failure is only logged, since most subnets are outside Docker's pools anyway.
     pub(crate) fn add(control: Arc<Control>) -> SubnetMarkers {
-        let pools = control.all_networks().into_iter().flat_map(|network| network.pools);
-        let subnets = IpNet::aggregate(&pools.map(|pool| pool.net).filter(|net| net.addr().is_ipv4()).collect());
+        let ipv4_subnets = control.cluster_subnets().into_iter().filter(|net| net.addr().is_ipv4());
+        let subnets = IpNet::aggregate(&ipv4_subnets.collect());
         let markers = SubnetMarkers { control, subnets, metric: NEXT_MARKER_METRIC.fetch_add(1, Ordering::Relaxed) };
         if let Err(e) = markers.change_routes(Netlink::add_marker_route) {
             tracing::warn!("Docker may give its bridge a subnet of the cluster: {e}");
@@ -67,7 +67,7 @@ impl Control {
             return error;
         }
         // A subnet that a network of the cluster has would still be refused without the bridge.
-        let taken: Vec<IpNet> = self.all_networks().into_iter().flat_map(|it| it.pools).map(|pool| pool.net).collect();
+        let taken = self.cluster_subnets();
         let of_bridge = self.subnets_of_interface(GATEWAY_BRIDGE).unwrap_or_default();
 
         for net in subnets.iter().filter(|net| !taken.iter().any(|other| overlap(*other, **net))) {
@@ -79,6 +79,10 @@ impl Control {
             }
         }
         error
+    }
+
+    fn cluster_subnets(&self) -> Vec<IpNet> {
+        self.lock().node.tables.networks().flat_map(|network| &network.pools).map(|pool| pool.net).collect()
     }
 
     /// Empty if the host has no such interface.
