@@ -24,7 +24,7 @@ use super::replies::{self, DriverScope};
 use super::state::{DockerDriver, provide_network};
 use super::{ids, options};
 use crate::daemon::endpoints::engine::EngineEndpoint;
-use crate::daemon::endpoints::engine::bridge_subnet::SubnetMarkers;
+use crate::daemon::endpoints::engine::bridge_subnet::{GATEWAY_BRIDGE, SubnetMarkers};
 use crate::host::Error;
 use crate::host::error::failed;
 use crate::host::thread_pools::blocking;
@@ -36,8 +36,6 @@ const MAX_UNJOINED_ENDPOINTS: usize = 4096;
 
 /// Docker's default bridge. It is missing if the kernel has no bridge support, or dockerd's configuration disables it.
 const DOCKER_BRIDGE: &str = "docker0";
-/// The bridge for containers that get no gateway from us. dockerd creates it after the first such Join.
-const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 type DriverHandlerState = State<(Arc<DockerDriver>, DriverScope)>;
 

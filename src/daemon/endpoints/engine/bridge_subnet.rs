@@ -11,8 +11,8 @@ use crate::daemon::Control;
 use crate::host::error::Error;
 use crate::host::net::netlink::Netlink;
 
-/// The bridge that Docker gives to containers beside their vxmesh networks.
-const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+/// Docker's bridge for containers that get no gateway from vxmesh. dockerd creates it after the first such Join.
+pub(crate) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// Containers start in parallel. With a metric of its own, each removes only its own routes.
 static NEXT_MARKER_METRIC: AtomicU32 = AtomicU32::new(1);
