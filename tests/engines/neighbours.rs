@@ -101,6 +101,37 @@ fn since_docker_28_a_label_or_a_rule_takes_the_bridge_only_from_its_own_containe
 }
 
 #[test]
+fn a_plain_container_that_gets_rules_while_it_is_stopped_starts_without_the_bridge() {
+    need!(engines::can_run());
+    need!(engines::has_current_docker());
+    let host = &mut docker_host(Docker::Current);
+    need!(runs(host, Docker::Current));
+    host.run("vxmesh network create back --internal; vxmesh network create ruled --internal");
+    eventually(host, "docker network inspect back ruled");
+    host.run("vxmesh policy allow network:ruled 192.0.2.99");
+    host.run(&format!("{RUN} --name labelled --network shop --label vxmesh.allow=any busybox web"));
+
+    // Docker joins a container's networks in random order, and only `shop` before the other one gives the bridge.
+    let [connected, reconnected] = [["c1", "c2", "c3"], ["r1", "r2", "r3"]];
+    for name in [connected, reconnected].concat() {
+        host.run(&format!("{RUN} --name {name} --network shop --network back busybox web; docker stop {name}"));
+    }
+
+    for name in reconnected {
+        host.run(&format!("docker network disconnect back {name}"));
+        host.run(&format!("docker network connect --driver-opt allow=any back {name}"));
+        eventually(host, &format!("docker start {name}"));
+    }
+    assert_eq!(reconnected.map(|name| has_bridge(host, name)), [false; 3]);
+
+    for name in connected {
+        host.run(&format!("docker network connect ruled {name}"));
+    }
+    boot(host);
+    assert_eq!(connected.map(|name| has_bridge(host, name)), [false; 3]);
+}
+
+#[test]
 fn before_docker_28_status_and_explain_name_the_neighbour_that_has_cost_the_bridge() {
     need!(engines::can_run());
     let host = &docker_host(Docker::Oldest);

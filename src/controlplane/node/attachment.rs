@@ -55,6 +55,8 @@ impl EngineLabels {
 pub enum BridgeLoss {
     #[default]
     None,
+    /// Some container on the network has settings or rules. This one has the bridge, as it was known to have none.
+    Averted,
     /// Some container on the network has settings or rules. It may be this one.
     Suspected,
     /// It is another one, which this names: "container web" or "service web".
@@ -111,7 +113,7 @@ pub struct Attachment {
     /// Whether the engine's own bridge has the container's default route, for IPv4 only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub engine_bridge: bool,
-    /// Only for `status` and `explain`. Version 0.8 ignores this field.
+    /// Version 0.8 ignores this field.
     #[serde(default, skip_serializing_if = "BridgeLoss::is_none")]
     pub bridge_loss: BridgeLoss,
     /// Whether the container may reach this host's addresses, because its user has named `host-gateway`.

@@ -94,7 +94,11 @@ impl ListedContainer {
 
     /// `id` and `name` are Docker's. A running container lists a network only after it has joined.
     fn may_join(&self, id: &str, name: &str) -> bool {
-        matches!(self.state.as_str(), "running" | "paused") || lists_network(&self.next_networks(), id, name)
+        self.runs() || lists_network(&self.next_networks(), id, name)
+    }
+
+    fn runs(&self) -> bool {
+        matches!(self.state.as_str(), "running" | "paused")
     }
 }
 
@@ -166,6 +170,12 @@ impl DockerDriver {
         let container = self.list_for_join(&[id.to_owned()]).ok()?.pop()?;
         let networks = container.next_networks();
         Some((container.labels, networks))
+    }
+
+    /// Whether dockerd lists a container as running. It does not while it starts the container. Blocks.
+    pub(super) fn is_listed_as_running(&self, id: &str) -> bool {
+        let can_ask = self.known().containers.is_some();
+        can_ask && self.list_for_join(&[id.to_owned()]).is_ok_and(|listed| listed.iter().any(ListedContainer::runs))
     }
 
     /// The name of a container on a network that has settings, or is stopped with rules. `id` and `name` are Docker's.

@@ -18,6 +18,7 @@ use super::labelled::{has_settings, lists_network};
 use super::network_list::is_provisional;
 use super::state::DockerDriver;
 use crate::engine::settings::SettingSource;
+use crate::host::Error;
 use crate::host::sandbox::container_id;
 use crate::host::thread_pools::blocking;
 
@@ -66,6 +67,34 @@ impl DockerDriver {
                 || (self.control.network_has_rules(&other.id) && self.may_be_among(other, &networks))
         };
         networks.len() == 1 || !self.control.all_networks().iter().filter(|it| it.id != *joining).any(may_bring_rules)
+    }
+
+    /// Refuses the start of a container that was taken for plain, and has rules at a later Join. The bridge cannot be
+    /// taken back.
+    ///
+    /// No event tells when a stopped container is connected, so what is stored of it can be outdated at a boot. Its
+    /// next start is right, and [`super::revive`] makes it if the container has a restart policy. Blocks.
+    pub(super) fn refuse_if_taken_for_plain(
+        self: &Arc<DockerDriver>,
+        sandbox: &Path,
+        network: &NetworkRecord,
+    ) -> Result<(), Error> {
+        if !self.control.has_just_averted_bridge_loss(sandbox) {
+            return Ok(());
+        }
+
+        if let Some(id) = container_id::find(sandbox) {
+            // A running container that gets rules keeps the bridge until its restart, and `status` says so.
+            if self.is_listed_as_running(&id) {
+                return Ok(());
+            }
+            self.known().plain_containers.remove(&id);
+            self.store_labelled_later();
+        }
+        Err(Error::invalid(format!(
+            "the container has new rules on network {}, so it must start without Docker's bridge: start it again",
+            network.name
+        )))
     }
 
     /// Whether one of a container's `networks`, as dockerd lists them, may be this network of the cluster.

@@ -47,6 +47,8 @@ type DriverHandlerState = State<(Arc<DockerDriver>, DriverScope)>;
 enum ExpectedRules {
     /// It has none.
     None,
+    /// Some container on the network has labels or rules, but this one is known to be plain.
+    OnlyOfNeighbours,
     /// Some container on the network has labels or rules, and it may be this one.
     OfAnyNeighbour,
     /// It has some, and its labels can add none.
@@ -253,11 +255,20 @@ impl DockerDriver {
         let sandbox = self.sandbox(&endpoint.sandbox_key);
 
         let expected = self.expected_rules(scope, &endpoint.network, &network, &interface, &sandbox);
+        let has_rules = matches!(expected, ExpectedRules::Known | ExpectedRules::KnownAndFromLabels);
+        if has_rules {
+            self.refuse_if_taken_for_plain(&sandbox, &network)?;
+        }
+
         // A network from another host can have the subnet of this host's bridge.
-        let is_bridge_usable = matches!(expected, ExpectedRules::None | ExpectedRules::OfAnyNeighbour)
-            && self.has_bridge(scope)
-            && !self.control.overlaps_bridge(&network, GATEWAY_BRIDGE)?;
-        let may_lose_bridge = is_bridge_usable && expected == ExpectedRules::OfAnyNeighbour && !network.internal;
+        let is_bridge_usable =
+            !has_rules && self.has_bridge(scope) && !self.control.overlaps_bridge(&network, GATEWAY_BRIDGE)?;
+        let bridge_loss = match expected {
+            _ if !is_bridge_usable || network.internal => BridgeLoss::None,
+            ExpectedRules::OnlyOfNeighbours => BridgeLoss::Averted,
+            ExpectedRules::OfAnyNeighbour => BridgeLoss::Suspected,
+            _ => BridgeLoss::None,
+        };
 
         let addresses = interface.addresses();
         if scope == DriverScope::Swarm {
@@ -272,8 +283,8 @@ impl DockerDriver {
             mac: interface.mac(),
             addresses,
             allowed: interface.allowed.clone(),
-            engine_bridge: is_bridge_usable && expected == ExpectedRules::None,
-            bridge_loss: if may_lose_bridge { BridgeLoss::Suspected } else { BridgeLoss::None },
+            engine_bridge: is_bridge_usable && expected != ExpectedRules::OfAnyNeighbour,
+            bridge_loss,
             rules: interface.settings.rules,
             rate: interface.settings.rate,
             awaits_labels: matches!(expected, ExpectedRules::OfAnyNeighbour | ExpectedRules::KnownAndFromLabels),
@@ -301,7 +312,7 @@ impl DockerDriver {
             (true, true) => ExpectedRules::KnownAndFromLabels,
             (true, false) => ExpectedRules::Known,
             (false, false) => ExpectedRules::None,
-            (false, true) if is_known_to_be_plain() => ExpectedRules::None,
+            (false, true) if is_known_to_be_plain() => ExpectedRules::OnlyOfNeighbours,
             (false, true) => ExpectedRules::OfAnyNeighbour,
         }
     }

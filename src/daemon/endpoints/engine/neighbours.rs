@@ -1,6 +1,8 @@
 //! What the Docker plug-in needs to tell whether a container's rules are its own, or only a neighbour's.
 
-use vxmesh_controlplane::node::BridgeLoss;
+use std::path::Path;
+
+use vxmesh_controlplane::node::{BridgeLoss, Sandbox};
 use vxmesh_controlplane::tables::{EndpointRecord, Id, NetworkRecord};
 
 use crate::daemon::Control;
@@ -14,6 +16,17 @@ impl Control {
         let is_its_own = |endpoint: &&EndpointRecord| endpoint.container.as_deref() == Some(engine_id);
         let mut endpoints = node.attachments.keys().filter_map(|id| node.tables.get_endpoint(id)).filter(is_its_own);
         node.has_parked_rules(engine_id) || endpoints.any(|endpoint| node.tables.has_rules(endpoint))
+    }
+
+    /// Whether a container that its engine has not described yet has an endpoint in the state [`BridgeLoss::Averted`].
+    /// `path` is that of its namespace.
+    pub(crate) fn has_just_averted_bridge_loss(&self, path: &Path) -> bool {
+        let node = &self.lock().node;
+        let sandbox = Sandbox::Netns(path.to_string_lossy().into_owned());
+        node.attachments.iter().any(|(id, attachment)| {
+            let is_undescribed = || node.tables.get_endpoint(id).is_some_and(|endpoint| endpoint.container.is_none());
+            attachment.sandbox == sandbox && attachment.bridge_loss == BridgeLoss::Averted && is_undescribed()
+        })
     }
 
     /// The network of a local endpoint in the state [`BridgeLoss::Suspected`].
