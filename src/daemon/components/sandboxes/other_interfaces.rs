@@ -23,7 +23,7 @@ impl SandboxLimits {
     pub(super) fn of(node: &NodeState, all: &[(&EndpointRecord, &Attachment)]) -> Option<SandboxLimits> {
         let with_rules = all.iter().find(|(endpoint, _)| node.tables.has_rules(endpoint));
         let limited = with_rules.or_else(|| all.iter().find(|(_, attachment)| !attachment.rate.is_unlimited()));
-        let (endpoint, attachment) = limited?;
+        let (endpoint, _) = limited?;
 
         let endpoints: Vec<&EndpointRecord> = all.iter().map(|(endpoint, _)| *endpoint).collect();
         let open_way_out = node.open_way_out(&endpoints).and_then(|(closed, open)| {
@@ -32,7 +32,7 @@ impl SandboxLimits {
         Some(SandboxLimits {
             name: endpoint.name.clone(),
             has_rules: with_rules.is_some(),
-            has_engine_bridge: attachment.engine_bridge,
+            has_engine_bridge: all.iter().any(|(_, attachment)| attachment.engine_bridge),
             open_way_out,
         })
     }
