@@ -243,7 +243,28 @@ fn a_backend_answers_over_tcp_on_a_network_without_its_default_route() {
     // A rule by port would keep the backend from learning a path's MTU.
     assert!(!rules().contains("sport"), "{}", rules());
 
-    // The rules go when the default routes return, and also with their interface.
+    // A socket that is bound to the address on `shop` must not bypass a VPN, whether that routes by rules or not.
+    let own = host.api("/containers/one/json")["NetworkSettings"]["Networks"]["shop"]["IPAddress"].clone();
+    let wait_route = |device: &str| {
+        eventually(host, &format!("{inside} ip route get 192.0.2.254 from {own} | grep 'dev {device}'"));
+        wait_answers();
+    };
+    host.run(&format!("{inside} ip tuntap add vpn mode tun; {inside} ip link set vpn up"));
+    host.run(&format!("{inside} ip route add default dev vpn table 51820"));
+    host.run(&format!("{inside} ip rule add not fwmark 51820 table 51820 priority 32765"));
+    wait_route("vpn");
+    host.run(&format!("{inside} ip rule delete priority 32765"));
+    wait_route("eth0");
+    host.run(&format!("{inside} ip route prepend default dev vpn"));
+    wait_route("vpn");
+    host.run(&format!("{inside} ip link delete vpn"));
+    wait_route("eth0");
+
+    // The rules go with the published port, when the default routes return, and with their interface.
+    host.run("vxmesh service update web --publish-rm 80");
+    wait_until("the rules are gone", || rules() == initial_rules);
+    host.run("vxmesh service update web --publish-add 8080:80");
+    wait_answers();
     host.run("docker network disconnect other one");
     wait_until("the rules are gone", || rules() == initial_rules);
     host.run("docker network connect other one");

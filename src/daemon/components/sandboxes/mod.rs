@@ -78,8 +78,6 @@ struct KnownSandbox {
     needs: SandboxNeeds,
     /// Whether it has had published ports, whose rules may still be there.
     has_published: bool,
-    /// Whether it has had several endpoints at once. Only then does a visit look for the default route among them.
-    has_several_networks: bool,
     /// Refreshes since the last visit.
     age: u32,
     early_visits: u8,
@@ -173,7 +171,6 @@ impl SandboxVisitor {
             let sandbox = known.entry(id).or_default();
             if sandbox.needs != needs {
                 sandbox.has_published |= needs.endpoints.iter().any(|endpoint| !endpoint.reply_ports.is_empty());
-                sandbox.has_several_networks |= needs.endpoints.len() > 1;
                 sandbox.needs = needs;
                 sandbox.early_visits = EARLY_VISITS;
                 sandbox.is_complete = false;
@@ -217,7 +214,7 @@ impl SandboxVisitor {
     /// also looks for a foreign interface: one that is not vxmesh's, and so bypasses the restrictions. Records the
     /// result in `sandbox`.
     fn visit(&self, sandbox: &mut KnownSandbox) {
-        let KnownSandbox { needs, has_published, has_several_networks, failures, foreign_interface, .. } = sandbox;
+        let KnownSandbox { needs, has_published, early_visits, failures, foreign_interface, .. } = sandbox;
         let endpoints = self.visited_endpoints(needs);
         failures.clear();
         let Some(first) = endpoints.first() else { return };
@@ -229,7 +226,8 @@ impl SandboxVisitor {
             namespace.run(|| {
                 let netlink = Netlink::open()?;
                 let has_all_links = set_routes(&netlink, &endpoints, *has_published, failures)?;
-                if *has_published && *has_several_networks {
+                // With one network, there can only be rules that are left from before the last change.
+                if *has_published && (endpoints.len() > 1 || *early_visits > 0) {
                     route_replies_by_source(&netlink, &endpoints, failures)?;
                 }
                 if needs.limits.is_some() {
@@ -294,11 +292,11 @@ fn route_replies_by_source(
     failures: &mut Vec<ActiveProblem>,
 ) -> Result<(), Error> {
     for VisitedEndpoint { endpoint, attachment, addresses, needs } in endpoints {
-        if !attachment.engine || needs.reply_ports.is_empty() {
+        if !attachment.engine {
             continue;
         }
         let Some(link) = own_link(netlink, attachment, endpoint)? else { continue };
-        if let Err(e) = netlink.follow_default_route(&link, addresses) {
+        if let Err(e) = netlink.follow_default_route(&link, addresses, !needs.reply_ports.is_empty()) {
             failures.push(codes::reply_routes_missing(&endpoint.name, e));
         }
     }

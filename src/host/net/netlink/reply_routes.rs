@@ -12,7 +12,7 @@
 //! without ports, so packets that take a rule by their port may never learn one.
 //!
 //! The second kind is added with an interface that vxmesh configures. Docker configures its own, and moves the default
-//! route between them, so there these rules follow that route.
+//! route between them, so there these rules follow that route. They go when a VPN takes over, which they would bypass.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -28,8 +28,9 @@ use super::routes::{default_route, family};
 use super::{KernelLink, KernelRoute, Netlink, errno, reason, refused};
 use crate::host::error::Error;
 
-/// The priority of the first rule for any port. The kernel's rule for the main table has 32766. The rules for published
-/// ports have a lower one.
+/// The priority of the kernel's rule for the main table.
+const MAIN_RULE_PRIORITY: u32 = 32_766;
+/// The priority of the first rule for any port. The rules for published ports have a lower one.
 const REPLY_RULE_PRIORITY: u32 = 32_700;
 /// An interface's table has this number plus the interface's index.
 const REPLY_TABLE_BASE: u32 = 4_789_000;
@@ -131,27 +132,39 @@ impl Netlink {
         unless_exists(self.wait(request.execute()))
     }
 
-    /// Keeps the rules for any port of an interface that an engine has configured. An address has them while another of
-    /// vxmesh's interfaces has the default route of its family. `addresses` are the interface's, each with its gateway.
-    pub(crate) fn follow_default_route(&self, link: &KernelLink, addresses: &[(IpNet, IpAddr)]) -> Result<(), Error> {
+    /// Keeps the rules for any port of an interface that an engine has configured. `addresses` are the interface's,
+    /// each with its gateway. An address has the rules only while the interface `has_published` ports, and another of
+    /// vxmesh's interfaces carries the default route of its family.
+    ///
+    /// Otherwise they do harm. A socket that is bound to the address would bypass a VPN. And beside the interface's own
+    /// default route, the kernel would store a path MTU where a UDP socket without an address does not look.
+    pub(crate) fn follow_default_route(
+        &self,
+        link: &KernelLink,
+        addresses: &[(IpNet, IpAddr)],
+        has_published: bool,
+    ) -> Result<(), Error> {
         let links = self.links()?;
         let routes = self.routes()?;
+        let is_another_of_ours =
+            |index| index != link.index && links.iter().any(|it| it.index == index && it.is_ours());
 
         // One family may have lost its address, and the other must still get its rules.
         let mut result = Ok(());
         for (address, gateway) in addresses {
-            match default_route_ifindex(&routes, *gateway) {
-                // With the rules, the kernel would store a path MTU in the interface's table, where a UDP socket
-                // without an address does not look.
-                Some(index) if index == link.index => self.delete_source_rules(link, address.addr()),
-                Some(index) if links.iter().any(|other| other.index == index && other.is_ours()) => {
-                    result = result.and(self.add_source_rules(link, *gateway, &[*address]));
-                }
-                // Beside a foreign interface, the rules for ports do. Without a default route, Docker is moving it.
-                _ => {}
+            let needs_rules = has_published && default_route_ifindex(&routes, *gateway).is_some_and(is_another_of_ours);
+            if needs_rules && !self.has_foreign_rules(*gateway) {
+                result = result.and(self.add_source_rules(link, *gateway, &[*address]));
+            } else {
+                self.delete_source_rules(link, address.addr());
             }
         }
         result.map_err(refused(format!("cannot add a route through {}", link.name)))
+    }
+
+    /// Whether another program routes an address's family by rules, as wg-quick does.
+    fn has_foreign_rules(&self, of_family: IpAddr) -> bool {
+        self.list_rules(of_family).unwrap_or_default().iter().any(is_foreign_rule)
     }
 
     /// As [`Netlink::add_source_rules`]. A kernel without policy routing refuses, and the container does without.
@@ -247,6 +260,12 @@ fn is_same_rule(listed: &RuleMessage, wanted: &RuleMessage) -> bool {
         RuleAttribute::SourcePortRange(_) | RuleAttribute::IpProtocol(_) if !has_ports => true,
         _ => listed.attributes.contains(attribute),
     })
+}
+
+/// Whether a rule is neither ours nor one of the kernel's, which come first and last.
+fn is_foreign_rule(rule: &RuleMessage) -> bool {
+    let is_kernels = priority_of(rule).is_none_or(|priority| priority == 0 || priority >= MAIN_RULE_PRIORITY);
+    !is_kernels && reply_rule_source(rule).is_none()
 }
 
 /// Whether [`port_rule`] has made a rule, for any interface.
