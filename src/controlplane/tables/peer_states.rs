@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use vxmesh_datapath::core::plan::{BackendHealth, HostOutage};
 
 use super::lookups::LookupChange;
-use super::{EndpointLocation, EndpointRecord, Id, ServiceRecord, Tables};
+use super::{EndpointLocation, EndpointRecord, Id, PublishMode, ServiceRecord, Tables};
 use crate::compact::CollectBTree;
 use crate::peer_state::PeerState;
 
@@ -103,7 +103,13 @@ impl Tables {
         let Some(paused) = self.get_endpoint(endpoint) else { return false };
         let service = paused.service.as_ref().and_then(|membership| self.get_service(&membership.service));
         let Some(service) = service else { return false };
-        let is_other = |backend: &EndpointRecord| backend.id != paused.id && !self.host_state(backend).is_down();
+
+        // A port with `mode=host` leads only to the backends on its host.
+        let must_be_local = service.published.iter().any(|port| port.mode == PublishMode::Host);
+        let is_other = |backend: &EndpointRecord| {
+            let is_in_reach = !must_be_local || backend.holder == paused.holder;
+            backend.id != paused.id && is_in_reach && !self.host_state(backend).is_down()
+        };
         if self.ready_backends(service, paused.network).any(is_other) {
             return true;
         }

@@ -307,6 +307,12 @@ fn a_paused_backend_has_a_substitute_only_if_that_can_take_its_clients() {
         assert_eq!([11, 12].map(|n| tables.has_substitute(&id(n))), expected, "{states:?}");
     }
 
+    let shop = tables.get_service(&id(2)).unwrap().clone();
+    let on_own_host = vec!["mode=host,published=8080,target=80".parse().unwrap()];
+    put(&mut tables, ServiceRecord { published: on_own_host, ..shop.clone() }, &["10.1.0.100"]);
+    assert!(!tables.has_substitute(&id(11)));
+    put(&mut tables, shop, &["10.1.0.100"]);
+
     tables.set_peer_states([(ip(SECOND_HOST), PeerState::GONE)].into());
     assert!(!tables.has_substitute(&id(11)));
 }
