@@ -87,14 +87,17 @@ fn dns_names(container: &ContainerInspect, network: &str, settings: &DockerEndpo
     if PREDEFINED_NETWORKS.contains(&network) || container.service().is_some() {
         return Vec::new();
     }
-    if let Some(names) = &settings.names {
-        return names.iter().map(|name| name.to_ascii_lowercase()).collect();
-    }
 
-    // Before version 25, Docker lists only aliases. It also resolves the container's name, unless it has made that up.
-    let name = Some(container.name.trim_start_matches('/')).filter(|name| !may_be_generated(name));
+    let name = container.name.trim_start_matches('/');
     let aliases = settings.aliases.iter().flatten().map(String::as_str);
-    aliases.chain(name).map(str::to_ascii_lowercase).collect()
+    let mut names: Vec<&str> = aliases.collect();
+    match &settings.names {
+        // The first is the container's name. After a `live-restore`, dockerd lists the one from before a rename.
+        Some(listed) => names.extend(listed.iter().skip(1).map(String::as_str).chain([name])),
+        // Before version 25, Docker lists only aliases. It also resolves the name, unless it has made that up.
+        None => names.extend(Some(name).filter(|name| !may_be_generated(name))),
+    }
+    names.into_iter().map(str::to_ascii_lowercase).into_set().into_iter().collect()
 }
 
 /// Whether a container's name has the form of `eager_tesla` or `eager_tesla7`. dockerd does not tell who has chosen it.
@@ -153,7 +156,8 @@ mod tests {
         let old = settings(json!({ "Aliases": ["App"] }));
 
         for (name, network, settings, expected) in [
-            ("eager_tesla", "cloud", &current, &["eager_tesla", "app"][..]),
+            ("eager_tesla", "cloud", &current, &["app", "eager_tesla"][..]),
+            ("renamed", "cloud", &current, &["app", "renamed"]),
             ("eager_tesla", "cloud", &old, &["app"]),
             ("eager_tesla7", "cloud", &old, &["app"]),
             ("cloud_app_1", "cloud", &old, &["app", "cloud_app_1"]),
