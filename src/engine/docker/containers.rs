@@ -7,6 +7,7 @@ use std::time::Duration;
 use hyper::Method;
 use hyper::body::Bytes;
 use nix::sys::signal::Signal;
+use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use vxmesh_controlplane::node::LabelledBackend;
 use vxmesh_controlplane::tables::Id;
@@ -33,6 +34,8 @@ const STOP_SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
 const CONTAINER_STOP_SIGNALS: [i32; 3] = [2, 9, 15];
 /// How often the backends are inspected that are paused, or have been since their last good health check.
 const BACKEND_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How many events are read ahead of the one that is being handled. Further ones wait in the socket.
+const MAX_QUEUED_EVENTS: usize = 256;
 /// Events of containers, networks and services: `{"type":["container","network","service"]}`.
 const DOCKER_EVENTS_PATH: &str =
     "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%2C%22service%22%5D%7D";
@@ -51,7 +54,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
 impl DockerDriver {
     async fn follow_events(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
         // Subscribe before listing, so that a container that starts meanwhile appears in one of the two.
-        let mut events = DockerEvents::new(self.api.open(Method::GET, DOCKER_EVENTS_PATH, "", Bytes::new()).await?);
+        let events = DockerEvents::new(self.api.open(Method::GET, DOCKER_EVENTS_PATH, "", Bytes::new()).await?);
         self.known().polled_backends.clear();
         for ContainerListItem { id } in self.running_containers().await? {
             self.follow_container(&id).await;
@@ -62,14 +65,42 @@ impl DockerDriver {
         self.host_ports_changed.notify_one();
         self.reconnected.notify_one();
 
+        let (sender, queue) = mpsc::channel(MAX_QUEUED_EVENTS);
+        tokio::join!(self.read_ahead(events, sender), self.take_events(queue));
+        Ok(())
+    }
+
+    /// Queues the events, and drops the names of a container that has left at once. An inspection can hold up the queue
+    /// for seconds, and Docker's resolver would meanwhile send the queries for those names upstream.
+    async fn read_ahead(&self, mut events: DockerEvents, queue: mpsc::Sender<DockerEvent>) {
+        while let Some(event) = events.next().await {
+            self.drop_names_after(&event);
+            if queue.send(event).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Tells the resolver if a container has exited, or has left a network.
+    fn drop_names_after(&self, event: &DockerEvent) {
+        let DockerEventActor { id, attributes } = &event.actor;
+        match (event.kind.as_str(), event.action.as_str(), attributes.get("container")) {
+            ("container", "die", _) => self.control.engine_names().forget(id),
+            ("network", "disconnect", Some(container)) => self.control.engine_names().disconnect(container, id),
+            _ => {}
+        }
+    }
+
+    /// Handles the queued events, and polls the backends in between, until the stream has ended.
+    async fn take_events(self: &Arc<DockerDriver>, mut queue: mpsc::Receiver<DockerEvent>) {
         let mut poll = interval(BACKEND_POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let has_polled_backends = !self.known().polled_backends.is_empty();
             tokio::select! {
-                event = events.next() => match event {
+                event = queue.recv() => match event {
                     Some(event) => self.take_event(event).await,
-                    None => return Ok(()),
+                    None => return,
                 },
                 _ = poll.tick(), if has_polled_backends => self.poll_backends().await,
             }
@@ -107,6 +138,9 @@ impl DockerDriver {
     /// `changed` wakes the task that mirrors Swarm's networks and services, `networks_changed` the one for networks
     /// without Swarm, and `host_ports_changed` the one that follows the published ports of Docker's bridges.
     async fn take_event(self: &Arc<DockerDriver>, event: DockerEvent) {
+        // Again, because an inspection for an earlier event may have brought the names back.
+        self.drop_names_after(&event);
+
         let DockerEventActor { id, attributes } = event.actor;
         if matches!(event.action.as_str(), "start" | "die" | "connect" | "disconnect") {
             self.host_ports_changed.notify_one();
@@ -126,10 +160,7 @@ impl DockerDriver {
                 self.follow_container(&id).await;
             }
             ("container", "pause" | "unpause") => drop(self.sync_container(&id).await),
-            ("container", "die") => {
-                self.known().polled_backends.remove(&id);
-                self.control.engine_names().forget(&id);
-            }
+            ("container", "die") => _ = self.known().polled_backends.remove(&id),
             ("network", "connect") => {
                 if let Some(container) = attributes.get("container") {
                     self.follow_container(container).await;
@@ -138,12 +169,7 @@ impl DockerDriver {
             }
             // Other events of containers must not reach the last arm, which would poll Swarm.
             ("container", _) => {}
-            ("network", action) => {
-                if action == "disconnect"
-                    && let Some(container) = attributes.get("container")
-                {
-                    self.control.engine_names().disconnect(container, &id);
-                }
+            ("network", _) => {
                 self.changed.notify_one();
                 self.networks_changed.notify_one();
             }
@@ -275,7 +301,43 @@ fn signal_number(text: &str) -> Option<i32> {
 
 #[cfg(test)]
 mod tests {
+    use axum::Router;
+    use axum::http::Uri;
+    use serde_json::json;
+
     use super::*;
+    use crate::host::dns::{EngineContainer, JoinedNetwork};
+
+    #[tokio::test]
+    async fn a_containers_names_go_at_its_exit_although_dockerd_is_busy_with_another() {
+        let dockerd = Router::new().fallback(async |uri: Uri| {
+            let event = |action, id| json!({ "Type": "container", "Action": action, "Actor": { "ID": id } });
+            match uri.path() {
+                path if path.ends_with("/events") => format!("{}\n{}\n", event("start", "slow"), event("die", "app")),
+                path if path.ends_with("/slow/json") => std::future::pending().await,
+                _ => "[]".to_owned(),
+            }
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        tokio::spawn(crate::host::http::unix::serve(listener, dockerd, 1024, std::future::pending()));
+        let (control, _events) = crate::daemon::tests::control(dir.path());
+        let docker = Arc::new(DockerDriver::new(control, &socket).unwrap());
+
+        let names = docker.control.engine_names();
+        let (id, name) = ("app".to_owned(), "app".to_owned());
+        let dns_names = vec![name.clone()];
+        let bridge = JoinedNetwork { id: "n1".into(), name: "cloud".into(), endpoint: Id([1; 32]), dns_names };
+        names.describe(EngineContainer { id, name, service: None, networks: vec![bridge] });
+
+        // The stream has ended, so `follow_events` returns as soon as the inspection has timed out.
+        tokio::select! {
+            biased;
+            _ = docker.follow_events() => panic!("the names stayed for as long as the inspection took"),
+            () = names.wait_until_forgotten("app") => {}
+        }
+    }
 
     #[test]
     fn signals_are_read_as_images_name_them() {

@@ -109,6 +109,11 @@ impl EngineNames {
         self.described.send_modify(|described| drop(described.remove(container)));
     }
 
+    #[cfg(test)]
+    pub(crate) async fn wait_until_forgotten(&self, container: &str) {
+        let _ = self.described.subscribe().wait_for(|described| !described.by_id.contains_key(container)).await;
+    }
+
     /// Says that all running containers are described.
     pub(crate) fn finish_list(&self) {
         self.described.send_modify(|described| described.is_first_list_done = true);
