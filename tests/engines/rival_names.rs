@@ -81,6 +81,12 @@ fn a_name_on_an_earlier_bridge_is_not_taken_over() {
     host.start_vxmesh();
     assert_eq!(eventually(host, "grep . /run/answer"), CLOUD_APP);
 
+    // Docker's resolver is part of dockerd.
+    let [udp, tcp] = ["app", "+tcp app"].map(|question| dig(host, question));
+    let while_dockerd_hangs = format!("kill -STOP $(cat /run/docker.pid); {udp} || true; {tcp} || true");
+    let answers = host.run(&format!("{while_dockerd_hangs}; kill -CONT $(cat /run/docker.pid)"));
+    assert_eq!(answers, [RIVAL; 2].join("\n"));
+
     host.run("docker rename cloud-app db");
     wait_answer(host, "db", CLOUD_APP);
     assert_eq!(upstream.asked(), [""; 0]);

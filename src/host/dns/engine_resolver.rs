@@ -9,13 +9,12 @@
 //! Under rules about names, Docker's resolver is out of the path: we ask upstream ourselves.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
@@ -24,10 +23,11 @@ use tokio::time::{sleep, timeout};
 use vxmesh_controlplane::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN};
 use vxmesh_controlplane::node::{NamespaceId, Sandbox};
 
-use super::address::{RESOLVER_IP, RESOLVER_PORT};
+use super::address::RESOLVER_IP;
 use super::client::DnsClient;
 use super::engine_port::{self, EngineRedirect, ResolverPorts};
 use super::framing::{read_message, write_message};
+use super::relayed_queries::{ENGINE_RESOLVER, FALLBACK_TIMEOUT, MAX_ENGINE_QUERIES, RelayedQueries, RelayedQuery};
 use super::service::DnsResponder;
 use super::sockets::{DNS_QUERY_BATCH, DNS_SOCKET_BACKOFF, LOOPBACK_UDP_TRANSPORT, connections};
 use super::stored::StoredSockets;
@@ -37,17 +37,13 @@ use crate::host::process::fd_store::DnsFd;
 use crate::host::sandbox::netns;
 use crate::host::thread_pools::blocking;
 
-/// From [`RESOLVER_IP`], queries to this address reach the engine's resolver, whichever port it has.
-const ENGINE_RESOLVER: SocketAddr = SocketAddr::new(IpAddr::V4(RESOLVER_IP), RESOLVER_PORT);
 /// Docker gives each of up to three upstream resolvers four seconds.
 const ENGINE_TCP_TIMEOUT: Duration = Duration::from_secs(15);
-/// How many queries of a sandbox may wait for the engine. A new query replaces the oldest.
-const MAX_ENGINE_QUERIES: usize = 512;
 /// The longest answer that the engine may give.
 const MAX_ENGINE_RESPONSE_SIZE: usize = 4096;
-/// The offsets of the ID and of RCODE's byte in the DNS header (RFC 1035, section 4.1.1).
-const DNS_ID_BYTES: std::ops::Range<usize> = 0..2;
+/// The offset of RCODE's byte in the DNS header (RFC 1035, section 4.1.1).
 const DNS_RCODE_OFFSET: usize = 3;
+const NO_ERROR_RCODE: u8 = 0;
 /// Our RCODE for queries that the engine may know more about.
 const ENGINE_FALLBACK_RCODE: u8 = 5;
 /// How often a query looks whether the engine's port is open again. That takes about a millisecond.
@@ -63,13 +59,6 @@ pub(crate) struct EngineDnsSockets {
     ports: ResolverPorts,
     /// Whether the engine's port is closed.
     closed: bool,
-}
-
-/// A query that was forwarded to the engine. Its index in the table replaces `id` on the wire.
-#[derive(Clone, Copy)]
-struct EngineQuery {
-    client: SocketAddr,
-    id: [u8; 2],
 }
 
 impl EngineDnsSockets {
@@ -146,60 +135,19 @@ impl EngineDnsSockets {
 
 /// Whether an answer of ours is final. After a refusal, the engine may know more.
 fn is_final(answer: &[u8]) -> bool {
-    answer.get(DNS_RCODE_OFFSET).is_some_and(|byte| byte & 0xf != ENGINE_FALLBACK_RCODE)
+    rcode(answer).is_some_and(|rcode| rcode != ENGINE_FALLBACK_RCODE)
 }
 
-/// The queries over UDP that the engine's resolver has got.
-struct RelayedQueries<'a> {
-    clients: &'a UdpSocket,
-    engine: &'a UdpSocket,
-    waiting: Vec<Option<EngineQuery>>,
-    next: usize,
+fn rcode(answer: &[u8]) -> Option<u8> {
+    answer.get(DNS_RCODE_OFFSET).map(|byte| byte & 0xf)
 }
 
-impl<'a> RelayedQueries<'a> {
-    fn new(clients: &'a UdpSocket, engine: &'a UdpSocket) -> RelayedQueries<'a> {
-        RelayedQueries { clients, engine, waiting: vec![None; MAX_ENGINE_QUERIES], next: 0 }
-    }
-
-    fn are_all_answered(&self) -> bool {
-        self.waiting.iter().all(Option::is_none)
-    }
-
-    fn answer_or_relay(&mut self, route: EngineRoute, client: SocketAddr) {
-        match route {
-            EngineRoute::Answer(answer) => drop(self.clients.try_send_to(&answer, client)),
-            EngineRoute::Engine(mut query) => {
-                self.waiting[self.next] = Some(EngineQuery { client, id: [query[0], query[1]] });
-                query[DNS_ID_BYTES].copy_from_slice(&(self.next as u16).to_be_bytes());
-                send_to_engine(self.engine, &query);
-                self.next = (self.next + 1) % MAX_ENGINE_QUERIES;
-            }
-            EngineRoute::Drop => {}
-        }
-    }
-
-    /// Finds the client that waits for an answer of the engine, and restores its id.
-    fn client_of(&mut self, answer: &mut [u8]) -> Option<SocketAddr> {
-        let id = answer.get_mut(DNS_ID_BYTES)?;
-        let asked = self.waiting.get_mut(usize::from(u16::from_be_bytes([id[0], id[1]])))?.take()?;
-        id.copy_from_slice(&asked.id);
-        Some(asked.client)
-    }
-}
-
-/// Sends a query to the engine's resolver.
-///
-/// With `live-restore`, a restarted dockerd listens at another port, but conntrack keeps our flow on the old one for as
-/// long as queries come. On loopback, the ICMP error is there when send(2) returns, and a new source port starts a new
-/// flow.
-fn send_to_engine(engine: &UdpSocket, query: &[u8]) {
-    let socket = SockRef::from(engine);
-    let error = socket.send(query).err().or_else(|| socket.take_error().ok().flatten());
-    if error.is_some_and(|e| e.kind() != io::ErrorKind::WouldBlock) {
-        // Disconnecting releases a port that the kernel has chosen, and keeps the bound address.
-        let _ = rustix::net::connect_unspec(engine);
-        let _ = socket.connect(&ENGINE_RESOLVER.into()).and_then(|()| socket.send(query));
+/// Sends our answer to a query over UDP, or the query to the engine.
+fn answer_or_relay(clients: &UdpSocket, relayed: &mut RelayedQueries<'_>, route: EngineRoute, client: SocketAddr) {
+    match route {
+        EngineRoute::Answer(answer) => drop(clients.try_send_to(&answer, client)),
+        EngineRoute::Engine { query, fallback } => relayed.relay(query, fallback, client),
+        EngineRoute::Drop => {}
     }
 }
 
@@ -216,8 +164,11 @@ struct EngineRelay {
 enum EngineRoute {
     /// We do.
     Answer(Vec<u8>),
-    /// The engine's resolver gets this query.
-    Engine(Vec<u8>),
+    /// The engine's resolver gets this query. If the cluster has the name too, its answer is the fallback.
+    Engine {
+        query: Vec<u8>,
+        fallback: Option<Vec<u8>>,
+    },
     Drop,
 }
 
@@ -253,9 +204,11 @@ impl EngineRelay {
                 EngineRoute::Answer(answer)
             }
             _ if !self.service.gates.is_open(&self.client) => EngineRoute::Drop,
-            DnsVerdict::Answer(_) | DnsVerdict::Forward(_) if query.len() <= MAX_DNS_QUERY_LEN => {
-                EngineRoute::Engine(query.to_vec())
+            _ if query.len() > MAX_DNS_QUERY_LEN => EngineRoute::Drop,
+            DnsVerdict::Answer(answer) => {
+                EngineRoute::Engine { query: query.to_vec(), fallback: Some(answer).filter(|ours| is_final(ours)) }
             }
+            DnsVerdict::Forward(_) => EngineRoute::Engine { query: query.to_vec(), fallback: None },
             _ => EngineRoute::Drop,
         }
     }
@@ -283,13 +236,21 @@ impl EngineRelay {
         self.route(transport, query)
     }
 
-    /// What the client gets of an answer of the engine. Rules of a dry run learn their addresses from it. Enforced ones
-    /// have come meanwhile, and believe no other resolver: the client must ask again.
-    fn pass_on(&self, answer: Vec<u8>) -> Option<Vec<u8>> {
+    /// What the client gets of the engine's `answer`, which is `None` after a timeout. Rules of a dry run learn their
+    /// addresses from it. Enforced ones have come meanwhile, and believe no other resolver: the client must ask again.
+    ///
+    /// The `fallback` replaces a failure: dockerd may hang, or the name's container may just have exited.
+    fn pass_on(&self, answer: Option<Vec<u8>>, fallback: Option<Vec<u8>>) -> Option<Vec<u8>> {
         if !self.is_engine_in_path() {
             return None;
         }
-        Some(self.service.review(&self.client, answer))
+
+        let is_success = answer.as_deref().and_then(rcode) == Some(NO_ERROR_RCODE);
+        if !is_success && let Some(fallback) = fallback {
+            self.service.observe(&self.client, &fallback, None);
+            return Some(fallback);
+        }
+        Some(self.service.review(&self.client, answer?))
     }
 
     /// Serves a Docker container's DNS over UDP. Queries arrive at `clients`. We answer the cluster's names ourselves,
@@ -298,7 +259,7 @@ impl EngineRelay {
     ///
     /// At a shutdown, it reads no more queries, and returns once those that it has read are answered.
     async fn serve_udp(&self, clients: &UdpSocket, engine: &UdpSocket) {
-        let mut relayed = RelayedQueries::new(clients, engine);
+        let mut relayed = RelayedQueries::new(engine);
         // Queries that could not be routed at once. Each future yields the client, and our answer or the query for
         // Docker.
         let mut resolving = FuturesUnordered::new();
@@ -314,7 +275,13 @@ impl EngineRelay {
             let ready = tokio::select! {
                 _ = shutdown.changed() => continue,
                 Some((route, client)) = resolving.next() => {
-                    relayed.answer_or_relay(route, client);
+                    answer_or_relay(clients, &mut relayed, route, client);
+                    continue;
+                }
+                overdue = relayed.take_overdue() => {
+                    for query in overdue {
+                        self.finish_datagram(clients, query, None);
+                    }
                     continue;
                 }
                 ready = clients.readable(), if !is_ending => ready,
@@ -331,7 +298,7 @@ impl EngineRelay {
                     let query = &buffer[..length];
                     if self.can_route_at_once(query) {
                         let route = self.route(LOOPBACK_UDP_TRANSPORT, query);
-                        relayed.answer_or_relay(route, client);
+                        answer_or_relay(clients, &mut relayed, route, client);
                         continue;
                     }
                     // A query beyond the limit is dropped, and its client asks again.
@@ -340,7 +307,12 @@ impl EngineRelay {
                     }
                 }
             }
-            self.relay_engine_answers(&mut relayed, &mut buffer);
+            for _ in 0..DNS_QUERY_BATCH {
+                let Ok(length) = engine.try_recv(&mut buffer) else { break };
+                if let Some(query) = relayed.take_answered(&mut buffer[..length]) {
+                    self.finish_datagram(clients, query, Some(buffer[..length].to_vec()));
+                }
+            }
             // A flooded socket is always ready, and must not starve other tasks.
             yield_now().await;
         }
@@ -352,23 +324,21 @@ impl EngineRelay {
         (self.await_route(LOOPBACK_UDP_TRANSPORT, &query).await, client)
     }
 
-    /// Sends a batch of the engine's answers to the clients that wait for them.
-    fn relay_engine_answers(&self, relayed: &mut RelayedQueries<'_>, buffer: &mut [u8]) {
-        for _ in 0..DNS_QUERY_BATCH {
-            let Ok(length) = relayed.engine.try_recv(buffer) else { break };
-            let Some(client) = relayed.client_of(&mut buffer[..length]) else { continue };
-            if let Some(answer) = self.pass_on(buffer[..length].to_vec()) {
-                let _ = relayed.clients.try_send_to(&answer, client);
-            }
+    /// Answers a relayed query. `answer` is the engine's, if it has given one in time.
+    fn finish_datagram(&self, clients: &UdpSocket, query: RelayedQuery, answer: Option<Vec<u8>>) {
+        if let Some(answer) = self.pass_on(answer, query.fallback) {
+            let _ = clients.try_send_to(&answer, query.client);
         }
     }
 
     async fn answer_over_tcp(&self, query: Vec<u8>) -> Option<Vec<u8>> {
         match self.await_route(DnsTransport::Tcp, &query).await {
             EngineRoute::Answer(answer) => Some(answer),
-            EngineRoute::Engine(query) => {
+            EngineRoute::Engine { query, fallback } => {
                 let socket = self.open_socket().await.ok()?;
-                self.pass_on(timeout(ENGINE_TCP_TIMEOUT, ask_engine(socket, &query)).await.ok()?.ok()?)
+                let limit = if fallback.is_some() { FALLBACK_TIMEOUT } else { ENGINE_TCP_TIMEOUT };
+                let answer = timeout(limit, ask_engine(socket, &query)).await.ok().and_then(Result::ok);
+                self.pass_on(answer, fallback)
             }
             EngineRoute::Drop => None,
         }

@@ -6,6 +6,7 @@
 //! | `address` | 127.0.0.11, port 53 |
 //! | `bridge`, `bridge_watch` | DNS in front of the resolvers of Podman's bridges; finds those |
 //! | `engine_resolver` | DNS in front of Docker's own resolver |
+//! | `relayed_queries` | the queries that wait for that resolver |
 //! | `engine_names` | the names that Docker's resolver answers although the cluster has them |
 //! | `engine_port` | the DNAT rule for that, and the filter that closes Docker's resolver under rules |
 //! | `iptables`, `nftables` | those in each kind of firewall |
@@ -46,6 +47,7 @@ mod nftables;
 pub(crate) mod nofollow;
 mod oci_bundle;
 mod query_log;
+mod relayed_queries;
 mod resolv;
 mod service;
 pub(crate) mod sk_lookup;
