@@ -308,7 +308,7 @@ fn a_paused_backend_has_a_substitute_only_if_that_can_take_its_clients() {
     }
 
     let shop = tables.get_service(&id(2)).unwrap().clone();
-    let on_own_host = vec!["mode=host,published=8080,target=80".parse().unwrap()];
+    let on_own_host = vec![Published { mode: PublishMode::Host, ..Published::tcp(8080, 80) }];
     put(&mut tables, ServiceRecord { published: on_own_host, ..shop.clone() }, &["10.1.0.100"]);
     assert!(!tables.has_substitute(&id(11)));
     put(&mut tables, shop, &["10.1.0.100"]);
