@@ -17,7 +17,7 @@ use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{wait_members, wait_network};
 use support::netns::{Netns, Output};
-use support::problems::wait_named;
+use support::problems::find;
 use support::{SHORT_WAIT, resumed, wait_until};
 
 const SERVER: u8 = 99;
@@ -176,11 +176,12 @@ impl RuleLab {
         for container in (0..CONTAINERS).filter(|container| host_of(*container) == 1) {
             let netns = self.containers[container].name();
             for network in &NETWORKS[..=usize::from(connected.contains(&container))] {
-                wait_named(
-                    host,
-                    "endpoint_orphaned",
-                    &[&format!(" {network},"), &format!("`vxmesh detach c{container}`")],
-                );
+                // The log may name only one of a container's two networks, since both problems have the same object.
+                let advice = [format!(" {network},"), format!("`vxmesh detach c{container}`")];
+                let advice = advice.each_ref().map(String::as_str);
+                wait_until("status names the endpoint", || {
+                    find(host.problems(), "endpoint_orphaned", &advice).is_some()
+                });
                 // Without the label, which must come back as the rules do.
                 host.ok(&format!("attach {network} --netns {netns} --name c{container} --follow"));
             }
