@@ -154,12 +154,19 @@ impl Netlink {
         for (address, gateway) in addresses {
             let needs_rules = has_published && default_route_ifindex(&routes, *gateway).is_some_and(is_another_of_ours);
             if needs_rules && !self.has_foreign_rules(*gateway) {
-                result = result.and(self.add_source_rules(link, *gateway, &[*address]));
-            } else {
-                self.delete_source_rules(link, address.addr());
+                let added = self.add_source_rules(link, *gateway, &[*address]);
+                result = result.and(added.map_err(refused(format!("cannot add a route through {}", link.name))));
+                continue;
+            }
+
+            self.delete_source_rules(link, address.addr());
+            // Beside a VPN's interface, the rules for ports take over.
+            if needs_rules && !self.has_foreign_interface()? {
+                let why = "the container has an `ip rule` of its own, and its default route is on another network";
+                result = result.and(Err(Error::conflict(why)));
             }
         }
-        result.map_err(refused(format!("cannot add a route through {}", link.name)))
+        result
     }
 
     /// Whether another program routes an address's family by rules, as wg-quick does.
