@@ -120,15 +120,20 @@ fn a_plain_container_that_gets_rules_while_it_is_stopped_starts_without_the_brid
     for name in reconnected {
         host.run(&format!("docker network disconnect back {name}"));
         host.run(&format!("docker network connect --driver-opt allow=any back {name}"));
-        eventually(host, &format!("docker start {name}"));
+        let start = format!("docker start {name}");
+        host.run(&format!("{start} 2>/run/refusal || {{ grep 'start it again' /run/refusal && {start}; }}"));
     }
     assert_eq!(reconnected.map(|name| has_bridge(host, name)), [false; 3]);
 
+    host.run("docker update --restart on-failure c2 c3");
     for name in connected {
         host.run(&format!("docker network connect ruled {name}"));
     }
     boot(host);
-    assert_eq!(connected.map(|name| has_bridge(host, name)), [false; 3]);
+    for name in connected {
+        eventually(host, &format!("docker ps --format '{{{{.Names}}}}' | grep -x {name}"));
+        assert!(!has_bridge(host, name), "{name}");
+    }
 }
 
 #[test]

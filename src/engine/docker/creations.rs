@@ -1,4 +1,4 @@
-//! Follows the creations, disconnections and removals of containers, and learns what their Join will need to know.
+//! Follows the creations and removals of containers, and learns what their Join will need to know.
 //!
 //! These events have a stream of their own, because the task of [`super::containers`] waits for containers that are
 //! starting.
@@ -9,20 +9,21 @@ use std::time::Duration;
 
 use hyper::Method;
 use hyper::body::Bytes;
-use serde_json::json;
 use vxmesh_controlplane::compact::CollectBTree;
 
 use super::api::DockerApiError;
 use super::events::{DockerEventActor, DockerEvents};
 use super::labelled::{ALL_CONTAINERS_PATH, ListedContainer, has_settings};
 use super::state::DockerDriver;
-use crate::client::encode;
 use crate::daemon::monitor::supervisor::Job;
 
 /// Its interval is short, because a container that is created meanwhile is not foreseen.
 const CREATIONS_JOB: Job =
     Job::of_docker("docker-labels", Duration::from_millis(100), "new containers may start without their rules")
         .may_hang("it follows Docker's event stream for as long as dockerd runs");
+/// `{"type":["container"],"event":["create","destroy"]}`.
+const CREATION_EVENTS_PATH: &str =
+    "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22destroy%22%5D%7D";
 
 /// Follows dockerd until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
@@ -44,9 +45,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
 impl DockerDriver {
     /// Keeps the lists of all containers and of those with settings, for as long as the stream of events lasts.
     async fn follow_creations(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
-        let filters = json!({ "type": ["container", "network"], "event": ["create", "destroy", "disconnect"] });
-        let path = format!("/events?filters={}", encode(&filters.to_string()));
-        let mut events = DockerEvents::new(self.api.open(Method::GET, &path, "", Bytes::new()).await?);
+        let mut events = DockerEvents::new(self.api.open(Method::GET, CREATION_EVENTS_PATH, "", Bytes::new()).await?);
         let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
         let ids: BTreeSet<String> = listed.iter().map(|container| container.id.clone()).into_set();
         self.known().own_service_labels.retain(|id| ids.contains(id));
@@ -61,14 +60,11 @@ impl DockerDriver {
 
         while let Some(event) = events.next().await {
             let DockerEventActor { id, attributes } = event.actor;
-            match (event.kind.as_str(), event.action.as_str(), attributes.get("container")) {
-                ("container", "create", _) => self.note_creation(id, &attributes),
-                ("container", "destroy", _) => {
-                    self.forget_container(&id);
-                    self.note_removal(&attributes);
-                }
-                ("network", "disconnect", Some(container)) => self.note_disconnection(container),
-                _ => {}
+            if event.action == "create" {
+                self.note_creation(id, &attributes);
+            } else {
+                self.forget_container(&id);
+                self.note_removal(&attributes);
             }
         }
         Ok(())
@@ -81,14 +77,6 @@ impl DockerDriver {
             tokio::spawn(self.clone().find_networks(vec![id.clone()]));
         }
         tokio::spawn(self.clone().learn_settings(vec![id]));
-    }
-
-    /// A stopped container may be connected to the same network again with a `driver-opt`, which no list shows.
-    fn note_disconnection(self: &Arc<DockerDriver>, id: &str) {
-        let is_plain_on_several = self.known().plain_containers.get(id).is_some_and(|networks| networks.len() > 1);
-        if is_plain_on_several {
-            tokio::spawn(self.clone().learn_settings(vec![id.to_owned()]));
-        }
     }
 
     fn forget_container(self: &Arc<DockerDriver>, id: &str) {

@@ -13,7 +13,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::BridgeLoss;
 use vxmesh_controlplane::tables::{Id, NetworkRecord};
 
-use super::inspect::{ContainerInspect, SERVICE_ID_LABEL};
+use super::inspect::{ContainerInspect, NEW_RULES_REFUSAL, SERVICE_ID_LABEL};
 use super::labelled::{has_settings, lists_network};
 use super::network_list::is_provisional;
 use super::state::DockerDriver;
@@ -72,8 +72,8 @@ impl DockerDriver {
     /// Refuses the start of a container that was taken for plain, and has rules at a later Join. The bridge cannot be
     /// taken back.
     ///
-    /// No event tells when a stopped container is connected, so what is stored of it can be outdated at a boot. Its
-    /// next start is right, and [`super::revive`] makes it if the container has a restart policy. Blocks.
+    /// No event tells when a stopped container is connected or disconnected, so what is stored of it can be outdated.
+    /// Its next start is right. After a boot, [`super::revive`] makes that start. Blocks.
     pub(super) fn refuse_if_taken_for_plain(
         self: &Arc<DockerDriver>,
         sandbox: &Path,
@@ -91,10 +91,7 @@ impl DockerDriver {
             self.known().plain_containers.remove(&id);
             self.store_labelled_later();
         }
-        Err(Error::invalid(format!(
-            "the container has new rules on network {}, so it must start without Docker's bridge: start it again",
-            network.name
-        )))
+        Err(Error::invalid(format!("the container has new rules on network {}, {NEW_RULES_REFUSAL}", network.name)))
     }
 
     /// Whether one of a container's `networks`, as dockerd lists them, may be this network of the cluster.
