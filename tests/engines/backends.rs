@@ -262,9 +262,10 @@ fn a_backend_answers_over_tcp_on_a_network_without_its_default_route() {
 
     // A kill switch stays when the VPN is down.
     host.run(&format!("{inside} ip rule add prohibit priority 32765"));
-    host.wait_problem("reply_routes_missing", &["`ip rule` of its own"]);
-    host.run(&format!("! {inside} ip route get 192.0.2.254 from {own}"));
-    host.run(&format!("{inside} ip rule delete priority 32765"));
+    eventually(host, &format!("! {inside} ip route get 192.0.2.254 from {own}"));
+    host.run(&format!("{inside} ip rule add fwmark 7 table 77 priority 32764; {inside} ip rule delete priority 32765"));
+    wait_route("eth1");
+    host.run(&format!("{inside} ip rule delete priority 32764"));
     wait_route("eth0");
 
     // The rules go with the published port, when the default routes return, and with their interface.

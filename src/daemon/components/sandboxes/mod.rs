@@ -225,11 +225,11 @@ impl SandboxVisitor {
             let Some(namespace) = namespace else { return Ok(true) };
             namespace.run(|| {
                 let netlink = Netlink::open()?;
-                let has_all_links = set_routes(&netlink, &endpoints, *has_published, failures)?;
                 // With one network, there can only be rules that are left from before the last change.
                 if *has_published && (endpoints.len() > 1 || *early_visits > 0) {
                     route_replies_by_source(&netlink, &endpoints, failures)?;
                 }
+                let has_all_links = set_routes(&netlink, &endpoints, *has_published, failures)?;
                 if needs.limits.is_some() {
                     let macs = Vec::from_iter(endpoints.iter().map(|visited| visited.endpoint.mac));
                     *foreign_interface = other_interfaces::find_foreign(&netlink, &macs)?;

@@ -8,8 +8,8 @@
 //! | and from a published port | before all else, also before a macvlan's subnet and the rules of a VPN |
 //! | and any port, if the default route is another interface's | instead of that route |
 //!
-//! The first kind exists only beside a foreign interface. The kernel stores a path MTU at the route that it finds
-//! without ports, so packets that take a rule by their port may never learn one.
+//! The first kind exists only beside a foreign interface, or in place of the second. The kernel stores a path MTU at
+//! the route that it finds without ports, so packets that take a rule by their port may never learn one.
 //!
 //! The second kind is added with an interface that vxmesh configures. Docker configures its own, and moves the default
 //! route between them, so there these rules follow that route. They go when a VPN takes over, which they would bypass.
@@ -50,19 +50,30 @@ impl Netlink {
         ports: &[ReplyPorts],
     ) -> Result<(), Error> {
         let table = REPLY_TABLE_BASE + link.index;
-        let ports = if self.has_foreign_interface()? { ports } else { &[] };
+        let has_foreign_interface = self.has_foreign_interface()?;
 
         // One family may have lost its address, and the other must still get its rules.
         let routed = addresses.iter().map(|(address, gateway)| {
-            if !ports.is_empty() {
-                self.fill_reply_table(link, *address, *gateway)?;
+            let from = address.addr();
+            if ports.is_empty() || !(has_foreign_interface || self.have_source_rules_given_way(link, from)) {
+                // A container that needs no rules loses nothing if the kernel has no policy routing.
+                let _ = self.replace_port_rules(table, from, &[]);
+                return Ok(());
             }
-            self.replace_port_rules(table, address.addr(), ports)
+            self.fill_reply_table(link, *address, *gateway)?;
+            self.replace_port_rules(table, from, ports)
         });
+        routed.fold(Ok(()), Result::and).map_err(refused(format!("cannot add a route through {}", link.name)))
+    }
 
-        // A container that needs no rules loses nothing if the kernel has no policy routing.
-        let routed = routed.fold(Ok(()), Result::and).or_else(|e| if ports.is_empty() { Ok(()) } else { Err(e) });
-        routed.map_err(refused(format!("cannot add a route through {}", link.name)))
+    /// Whether an address has neither the default route nor its rules for any port, because another program has rules.
+    fn have_source_rules_given_way(&self, link: &KernelLink, from: IpAddr) -> bool {
+        let rules = self.list_rules(from).unwrap_or_default();
+        let is_for_any_port = |rule| reply_rule_source(rule) == Some(from) && !is_port_rule(rule);
+        if !rules.iter().any(is_foreign_rule) || rules.iter().any(is_for_any_port) {
+            return false;
+        }
+        default_route_ifindex(&self.routes().unwrap_or_default(), from).is_some_and(|index| index != link.index)
     }
 
     /// Fallback tunnels such as `sit0`, which some kernels put into every namespace, are down and do not count.
@@ -154,19 +165,12 @@ impl Netlink {
         for (address, gateway) in addresses {
             let needs_rules = has_published && default_route_ifindex(&routes, *gateway).is_some_and(is_another_of_ours);
             if needs_rules && !self.has_foreign_rules(*gateway) {
-                let added = self.add_source_rules(link, *gateway, &[*address]);
-                result = result.and(added.map_err(refused(format!("cannot add a route through {}", link.name))));
-                continue;
-            }
-
-            self.delete_source_rules(link, address.addr());
-            // Beside a VPN's interface, the rules for ports take over.
-            if needs_rules && !self.has_foreign_interface()? {
-                let why = "the container has an `ip rule` of its own, and its default route is on another network";
-                result = result.and(Err(Error::conflict(why)));
+                result = result.and(self.add_source_rules(link, *gateway, &[*address]));
+            } else {
+                self.delete_source_rules(link, address.addr());
             }
         }
-        result
+        result.map_err(refused(format!("cannot add a route through {}", link.name)))
     }
 
     /// Whether another program routes an address's family by rules, as wg-quick does.
