@@ -114,7 +114,7 @@ fn a_plain_container_that_gets_rules_while_it_is_stopped_starts_without_the_brid
     // Docker joins a container's networks in random order, and only `shop` before the other one gives the bridge.
     let [connected, reconnected] = [["c1", "c2", "c3"], ["r1", "r2", "r3"]];
     for name in [connected, reconnected].concat() {
-        host.run(&format!("{RUN} --name {name} --network shop --network back busybox web; docker stop {name}"));
+        host.run(&format!("{RUN} --name {name} --network shop --network back busybox web; docker kill {name}"));
     }
 
     for name in reconnected {
@@ -125,6 +125,7 @@ fn a_plain_container_that_gets_rules_while_it_is_stopped_starts_without_the_brid
     }
     assert_eq!(reconnected.map(|name| has_bridge(host, name)), [false; 3]);
 
+    // A boot starts these too, since their exit status is not 0.
     host.run("docker update --restart on-failure c2 c3");
     for name in connected {
         host.run(&format!("docker network connect ruled {name}"));

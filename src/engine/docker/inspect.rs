@@ -16,8 +16,8 @@ use crate::engine::containers::nullable;
 
 /// Restart policies by which a container runs whenever dockerd does.
 const PERSISTENT_RESTART_POLICIES: [&str; 2] = ["always", "unless-stopped"];
-/// The end of an error that only asks for another start. dockerd keeps it in the container's state.
-pub(super) const NEW_RULES_REFUSAL: &str = "so it must start without Docker's bridge: start it again";
+/// The end of the error with which vxmesh has refused a start at a boot. dockerd keeps it in the container's state.
+pub(super) const RESTART_PROMISE: &str = "vxmesh will start it again";
 /// How many checks in a row must fail before Docker calls a container unhealthy.
 const DEFAULT_HEALTH_RETRIES: u32 = 3;
 /// The label with the id of a container's Swarm service.
@@ -183,7 +183,7 @@ impl ContainerInspect {
     pub(super) fn restart_failure(&self) -> Option<&str> {
         let is_wanted = match self.host_config.restart_policy.name.as_str() {
             // A boot starts such a container too, if it was running or had failed.
-            "on-failure" => self.state.error.contains(NEW_RULES_REFUSAL),
+            "on-failure" => self.state.error.contains(RESTART_PROMISE),
             policy => PERSISTENT_RESTART_POLICIES.contains(&policy),
         };
         Some(self.state.error.as_str()).filter(|why| is_wanted && !self.state.running && !why.is_empty())

@@ -13,7 +13,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::BridgeLoss;
 use vxmesh_controlplane::tables::{Id, NetworkRecord};
 
-use super::inspect::{ContainerInspect, NEW_RULES_REFUSAL, SERVICE_ID_LABEL};
+use super::inspect::{ContainerInspect, RESTART_PROMISE, SERVICE_ID_LABEL};
 use super::labelled::{has_settings, lists_network};
 use super::network_list::is_provisional;
 use super::state::DockerDriver;
@@ -91,7 +91,14 @@ impl DockerDriver {
             self.known().plain_containers.remove(&id);
             self.store_labelled_later();
         }
-        Err(Error::invalid(format!("the container has new rules on network {}, {NEW_RULES_REFUSAL}", network.name)))
+
+        // A user who sees the error decides, and may not want another start.
+        let is_boot = self.known().containers.is_none();
+        let next_step = if is_boot { RESTART_PROMISE } else { "start it again" };
+        Err(Error::invalid(format!(
+            "the container has new rules on network {}, so it must start without Docker's bridge: {next_step}",
+            network.name
+        )))
     }
 
     /// Whether one of a container's `networks`, as dockerd lists them, may be this network of the cluster.
