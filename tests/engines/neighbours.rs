@@ -7,7 +7,8 @@ use crate::swarm::eventually;
 /// Says at once whether the container reaches the outside, and then serves.
 pub(crate) const PROBE: &str =
     "sh -c 'ping -c 1 -w 1 192.0.2.254 >/dev/null && echo open || echo closed; exec web 2>/dev/null'";
-const RUN: &str = "docker run --detach --restart always --stop-timeout 0";
+/// With a stop timeout of 0, dockerd can handle one exit twice, and then restarts the container for ever (moby #48912).
+const RUN: &str = "docker run --detach --restart always --stop-signal KILL";
 
 /// A host with the networks `shop` and `other`.
 pub(crate) fn docker_host(docker: Docker) -> Host {

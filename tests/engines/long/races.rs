@@ -18,7 +18,7 @@ fn an_allowlist_and_a_plain_neighbour_that_start_together_are_never_confused() {
     need!(engines::has_compose());
     let host = &mut docker_host(Docker::Current);
     need!(runs(host, Docker::Current));
-    let common = "image: busybox, restart: always, stop_grace_period: 0s";
+    let common = "image: busybox, restart: always, stop_signal: SIGKILL";
     let file = format!(
         r#"
 services:

@@ -13,7 +13,7 @@ fn a_container_is_a_problem_until_swarm_gives_it_its_network() {
     form_for_restarts(&hosts);
     let [a, b] = hosts;
     a.run("docker network create -d vxmesh:swarm --attachable my-net");
-    b.run("docker run -d --restart always --stop-timeout 0 --name old --network my-net busybox web");
+    b.run("docker run -d --restart always --stop-signal KILL --name old --network my-net busybox web");
     b.stop_docker();
     a.run("docker node update --availability drain host-2");
     b.start_docker();
