@@ -3,6 +3,7 @@
 use support::engines::{self, Docker, Host, Underlay};
 use support::wait_until;
 
+use crate::neighbours::runs;
 use crate::recreated::advised_command;
 use crate::swarm::eventually;
 
@@ -114,7 +115,9 @@ fn a_backend_keeps_its_verdict_over_a_thread_dump_a_pause_and_a_live_restore() {
     // The new names show that the daemon has heard of both since.
     host.run("docker kill --signal QUIT one; docker rename one ill; docker rename last well");
     wait_backends(host, "ill 1 unhealthy\nwell 1 ready");
-    assert_eq!(docker_says("well"), "starting");
+    // Docker 20.10 keeps its own verdict.
+    let is_current = runs(host, Docker::Current).is_ok();
+    assert_eq!(docker_says("well"), if is_current { "starting" } else { "healthy" });
 
     host.run("docker kill --signal QUIT well");
     wait_backends(host, "ill 1 unhealthy\nwell 1 draining");
