@@ -57,6 +57,8 @@ pub(crate) enum PeerQuery {
     DirectlyUsed { backends: Vec<Id> },
     /// Returns the ids of the receiver's endpoints whose containers use Docker's bridge.
     Bridged,
+    /// Returns those of the receiver's `endpoints` whose containers lack their link-local IPv6 address.
+    WithoutLinkLocal { endpoints: Vec<Id> },
 }
 
 /// How the receiver of [`PeerQuery::Underlay`] sees the path.

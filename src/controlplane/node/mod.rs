@@ -19,7 +19,7 @@
 //! | `departure` | leaving the cluster |
 //! | `networks`, `endpoints`, `services`, `rules` | the commands |
 //! | `rule_entries`, `rule_follower`, `rule_subjects` | rules and labels in entries; the tables follow; subjects |
-//! | `rule_notes` | what a command has closed and opened, in words |
+//! | `rule_notes`, `rule_families` | what a command has closed and opened, in words; what a `deny` of a subnet misses |
 //! | `container_identity` | which endpoints and records are one container's |
 //! | `container_rules` | publishes each endpoint with its container's own rules |
 //! | `parked_rules`, `parked_table` | the rules of an engine's stopped containers |
@@ -55,6 +55,7 @@ mod range_request;
 mod reconcile;
 mod records;
 mod rule_entries;
+mod rule_families;
 mod rule_follower;
 mod rule_notes;
 mod rule_subjects;

@@ -93,10 +93,14 @@ impl NodeState {
         notes
     }
 
-    /// Warns of those ingress rules of `subject` that name a published port instead of the container's.
+    /// Warns of those rules of `subject` that miss their aim: ingress rules that name a published port instead of the
+    /// container's, and a `deny` of only some of a container's addresses.
     pub fn warnings_on_rules<'a>(&self, subject: &Subject, rules: impl IntoIterator<Item = &'a Rule>) -> Vec<String> {
-        let ingress = rules.into_iter().filter(|rule| rule.direction == Direction::Ingress);
-        self.warnings_on_ingress_ports(subject, ingress.map(|rule| rule.target.ports).collect())
+        let rules: Vec<&Rule> = rules.into_iter().collect();
+        let ingress = rules.iter().filter(|rule| rule.direction == Direction::Ingress);
+        let mut warnings = self.warnings_on_ingress_ports(subject, ingress.map(|rule| rule.target.ports).collect());
+        warnings.extend(self.warnings_on_other_family(subject, &rules));
+        warnings
     }
 
     /// With `2283:80`, a rule for port 2283 looks as if it covered the clients, but they arrive at port 80. Returns a

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::plan::EgressDenyList;
 use vxmesh_datapath::core::policy::{
     Attempt, Direction, EndpointPolicy, Labels, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, Rule, RuleId, RuleSet,
@@ -13,7 +14,7 @@ use vxmesh_datapath::wire::mac::Mac;
 use super::lookups::LookupChange;
 use super::policy_plan::service_tags;
 use super::policy_state::endpoint_tags;
-use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Tables};
+use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, ServiceMembership, Tables};
 
 impl Tables {
     /// Replaces an endpoint's own rules, each in the form `allow db:5432`. For benchmarks, which have no cluster.
@@ -180,7 +181,34 @@ impl Tables {
 
     /// The verdict that an endpoint's own host would give.
     pub fn judge(&self, endpoint: &EndpointRecord, attempt: &Attempt<'_>) -> PolicyVerdict {
-        let Some(policy) = self.compile_policy(endpoint) else { return PolicyVerdict::Allow(None) };
+        match self.compile_policy(endpoint) {
+            Some(policy) => self.judge_by(&policy, endpoint, attempt),
+            None => PolicyVerdict::Allow(None),
+        }
+    }
+
+    /// The rules that an endpoint will have once it has got the rules `added`.
+    pub(crate) fn compile_policy_with(
+        &self,
+        endpoint: &EndpointRecord,
+        added: &Arc<RuleSet>,
+    ) -> Option<EndpointPolicy> {
+        let sets = self.policy.sets_of(endpoint).map(|(_, set)| set).chain([added]);
+        EndpointPolicy::new(sets.cloned().collect())
+    }
+
+    /// Indexes rules of `subject` that need not be in the tables.
+    pub(crate) fn index_rules(&self, subject: &Subject, rules: Vec<Rule>) -> Arc<RuleSet> {
+        Arc::new(RuleSet::new(self.seed, subject, rules, false))
+    }
+
+    /// As [`Tables::judge`], for an endpoint with the rules `policy`.
+    pub(crate) fn judge_by(
+        &self,
+        policy: &EndpointPolicy,
+        endpoint: &EndpointRecord,
+        attempt: &Attempt<'_>,
+    ) -> PolicyVerdict {
         let Some(network) = self.network_of(endpoint) else { return PolicyVerdict::Allow(None) };
 
         let around = RecordedNeighborhood { tables: self, network, endpoint };
@@ -225,6 +253,39 @@ impl Tables {
     }
 }
 
+impl EndpointRecord {
+    /// Stands for a container without labels that will be attached to `network`, so that its rules can be asked.
+    pub fn newcomer(network: &NetworkRecord, name: &str, service: Option<Id>) -> EndpointRecord {
+        EndpointRecord {
+            id: Id::FIRST,
+            network: network.id,
+            name: name.to_owned(),
+            mac: Mac([0; 6]),
+            // No endpoint has a subnet's own address.
+            addresses: network.pools.iter().map(|pool| pool.net.network()).collect(),
+            aliases: Vec::new(),
+            created: String::new(),
+            service: service.map(|service| ServiceMembership { service, weight: 1, standing: BackendHealth::Ready }),
+            default_route: true,
+            container: None,
+            published: Vec::new(),
+            allowed: Vec::new(),
+            holder: EndpointLocation::Here,
+            silent: false,
+        }
+    }
+
+    /// Whether it was made by [`EndpointRecord::newcomer`].
+    pub fn is_newcomer(&self) -> bool {
+        self.id == Id::FIRST
+    }
+}
+
+/// Whether `ip` is the link-local address of the neighbor with this MAC.
+fn is_link_local_of(mac: Option<Mac>, ip: IpAddr) -> bool {
+    mac.is_some_and(|mac| ip == mac.link_local())
+}
+
 struct RecordedNeighborhood<'a> {
     tables: &'a Tables,
     network: &'a NetworkRecord,
@@ -233,7 +294,7 @@ struct RecordedNeighborhood<'a> {
 }
 
 impl Neighborhood for RecordedNeighborhood<'_> {
-    fn place(&self, ip: IpAddr, _: Option<Mac>) -> PeerPlace {
+    fn place(&self, ip: IpAddr, mac: Option<Mac>) -> PeerPlace {
         let tables = self.tables;
         let is_here = ip == tables.underlay.vtep || tables.own_addresses().contains(&ip);
         let is_own =
@@ -241,17 +302,22 @@ impl Neighborhood for RecordedNeighborhood<'_> {
         match self.network.pool_of(ip) {
             Some(pool) if pool.gateway == ip => PeerPlace::Gateway,
             Some(_) => PeerPlace::Inside,
+            None if is_link_local_of(mac, ip) => PeerPlace::Inside,
             None if is_own => PeerPlace::OwnHost,
             None if is_here || tables.egress.as_ref().is_some_and(|e| e.hosts.contains(&ip)) => PeerPlace::Host,
             None => PeerPlace::Outside,
         }
     }
 
-    fn visit_tags(&self, ip: IpAddr, _: Option<Mac>, mut visit: impl FnMut(PeerTag)) {
+    fn visit_tags(&self, ip: IpAddr, mac: Option<Mac>, mut visit: impl FnMut(PeerTag)) {
         let tables = self.tables;
         let network = &self.network.id;
         let seed = self.tables.seed;
-        let endpoint = tables.endpoint_at(network, ip);
+        let is_link_local = is_link_local_of(mac, ip);
+        let endpoint = match is_link_local {
+            true => tables.endpoints_of(network).find(|endpoint| Some(endpoint.mac) == mac),
+            false => tables.endpoint_at(network, ip),
+        };
         let service = match endpoint {
             Some(endpoint) => endpoint.service.as_ref().and_then(|membership| tables.get_service(&membership.service)),
             None => tables.vip_holders(network).get(&ip).copied(),
@@ -267,7 +333,7 @@ impl Neighborhood for RecordedNeighborhood<'_> {
                 visit(tag);
             }
         }
-        if self.network.pool_of(ip).is_some() {
+        if is_link_local || self.network.pool_of(ip).is_some() {
             visit(PeerTag::network(seed, &self.network.name));
         }
     }

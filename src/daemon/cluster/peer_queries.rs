@@ -38,6 +38,9 @@ impl Control {
             // Diagnosis.
             PeerQuery::Problems => self.own_problems().await.and_then(json),
             PeerQuery::Bridged => json(self.bridged_here()),
+            PeerQuery::WithoutLinkLocal { endpoints } => {
+                blocking(move || json(control.without_link_local_here(&endpoints))).await
+            }
             PeerQuery::Explain(request) => self.explain_here(&request).await.and_then(json),
             PeerQuery::Probe(query) => self.answer_probe_query(peer, query).await,
             PeerQuery::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use ipnet::IpNet;
 use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::tables::{NetworkRecord, NewNetwork};
+use vxmesh_datapath::core::policy::Subject;
 
 use super::view;
 use crate::api;
@@ -39,7 +40,8 @@ impl Control {
         request: &api::NetworkWithRules,
     ) -> Result<api::Network, Error> {
         let (network, warning) = self.create_seeded_network(request)?;
-        let warnings = warning.into_iter().chain(self.notes_on_specs(&request.rules)).collect();
+        let notes = self.notes_on_specs(&Subject::Network(network.id), &request.rules);
+        let warnings = warning.into_iter().chain(notes).collect();
         Ok(api::Network { warnings, ..view::network(self, &self.lock(), &network) })
     }
 
@@ -61,7 +63,7 @@ impl Control {
         rules: &[api::RuleSpec],
     ) -> Result<NetworkRecord, Error> {
         let (network, _) = self.create_network_and_warn(new, seed, rules)?;
-        self.log_notes_on_specs(rules);
+        self.log_notes_on_specs(&Subject::Network(network.id), rules);
         Ok(network)
     }
 

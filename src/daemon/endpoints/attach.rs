@@ -14,6 +14,7 @@ use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
 use vxmesh_controlplane::node::{Attachment, EndpointPolicy, EngineLabels, GivenSettings, TapKind, interface_exists};
 use vxmesh_controlplane::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
 use vxmesh_datapath::core::plan::PortId;
+use vxmesh_datapath::core::policy::Subject;
 use vxmesh_datapath::core::shard::ShardId;
 use vxmesh_datapath::workers::tap::Tap;
 use vxmesh_datapath::workers::{PendingReply, PortLimits};
@@ -110,7 +111,7 @@ impl Control {
         // A VM that was restored from a snapshot keeps its old addresses, which its TAP must translate.
         let tap = tap.map(|tap| tap.for_guest(&attachment, &endpoint));
         let tap = self.commit_attach(&endpoint, &with_policy, tap)?;
-        let rule_warnings = self.notes_on_specs(&with_policy.rules);
+        let rule_warnings = self.notes_on_specs(&Subject::Endpoint(endpoint.id), &with_policy.rules);
 
         // A detach waits until the TAP is plugged, and must find the reattacher's record then.
         let followed = match request.follow {

@@ -29,7 +29,7 @@ use vxmesh_controlplane::tables::{
 };
 use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::limits::bandwidth::Bandwidth;
-use vxmesh_datapath::core::policy::RuleSpec;
+use vxmesh_datapath::core::policy::{RuleSpec, Subject};
 use vxmesh_datapath::wire::mac::Mac;
 
 pub use self::gateway::HostPortRequest;
@@ -251,7 +251,7 @@ impl Control {
         let tap = self.own.run(|| self.create_movable_tap(&setup));
         let tap = self.commit_attach(&endpoint, &policy, tap)?;
         self.plug(&endpoint, tap);
-        self.log_notes_on_specs(&plug.rules);
+        self.log_notes_on_specs(&Subject::Endpoint(endpoint.id), &plug.rules);
         self.edge.reconcile();
 
         let mut interface = EngineInterface { ifname, gateways: Vec::new(), routes: Vec::new() };

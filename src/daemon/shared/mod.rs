@@ -7,10 +7,12 @@
 //! | `rpc`, `peer_query`, `fan_out` | RPCs and JSON queries to other nodes, and to many at once |
 //! | `policy_view` | rules as the API, the event log and `status` show them |
 //! | `docker_bridge` | the containers whose outside traffic bypasses vxmesh |
+//! | `link_local` | the containers that lack a link-local address |
 
 pub(super) mod change;
 pub(super) mod docker_bridge;
 pub(super) mod fan_out;
+mod link_local;
 pub(super) mod peer_query;
 pub(super) mod policy_view;
 pub(super) mod rpc;

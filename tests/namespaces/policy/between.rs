@@ -1,7 +1,8 @@
 //! Rules between containers, on one host and on two.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6, TcpStream};
 
+use nix::net::if_::if_nametoindex;
 use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 use vxmesh::api::{NodeState, Service};
@@ -71,6 +72,53 @@ fn a_tightened_rule_ends_running_connections() {
     ended.iter().for_each(Connection::expect_reset);
     of_own_host.expect_alive();
     assert!(reaches(&b.ns, (db.v4, 80)) && !reaches(&a.ns, (db.v4, 80)) && !reaches(&near.ns, (db.v6, 80)));
+}
+
+#[test]
+fn a_check_judges_every_address_of_a_peer_and_a_deny_warns_of_those_that_it_misses() {
+    need!(root());
+    let Pair { a, b } = &hosts("");
+    create_shop(b, "");
+    let (web, db) = (member((a, b), "web", ""), member((b, a), "db", "--service shop --label tier=data"));
+    let _server = listen(&db.ns, 80);
+    let link_local = vxmesh::wire::mac::Mac(db.mac).link_local();
+    let scope = web.ns.enter(|| if_nametoindex("eth0")).unwrap();
+    let addresses = [(db.v4, 80).into(), (db.v6, 80).into(), SocketAddrV6::new(link_local, 80, 0, scope).into()];
+    let first_open = || addresses.into_iter().find(|to: &SocketAddr| reaches(&web.ns, *to)).map(|to| to.ip());
+
+    let expect_checks = |open: Option<IpAddr>| {
+        let lines = [&db.name, "tier=data", "shop"].map(|peer| format!("policy check {} {peer}:80", web.name));
+        let lines = [&lines[..], &[format!("policy check --ingress {} {}:80", db.name, web.name)]].concat();
+        for host in [a, b] {
+            let code = Some(open.is_none().into());
+            wait_until(&lines[0], || host.try_line(&lines[0]).code == code);
+            let said = host.try_line(&lines[0]).out;
+            assert!(open.is_none_or(|ip| said.contains(&format!("is allowed at {ip}"))), "{said}");
+            lines.iter().for_each(|line| assert_eq!(host.try_line(line).code, code, "{line}"));
+        }
+    };
+    for (subnet, open) in [("10.0.0.0/8", db.v6), ("fd01::/64", link_local.into())] {
+        let denied = a.try_line(&format!("policy deny {} {subnet}", web.name));
+        let warning = format!("{} can still be reached at {open}", db.name);
+        assert!((denied.err + &a.try_line("policy ls").err).contains(&warning));
+        assert_eq!(first_open(), Some(open));
+        wait_until("the other host has the rule", || b.ok("policy ls").contains(subnet));
+        expect_checks(Some(open));
+    }
+
+    // A rule for a name covers the link-local address too.
+    for (subject, rule) in [(&web.name, "deny fe80::/10"), (&db.name, &format!("deny --ingress {}", web.name))] {
+        let (verb, target) = rule.rsplit_once(' ').unwrap();
+        let host = if *subject == web.name { a } else { b };
+        host.ok(&format!("policy {verb} {subject} {target}"));
+        assert_eq!(first_open(), None);
+        expect_checks(None);
+        host.ok(&format!("policy rm {subject} {target}"));
+        expect_checks(Some(link_local.into()));
+    }
+
+    db.ns.ip(&format!("address del {link_local}/64 dev eth0"));
+    expect_checks(None);
 }
 
 #[test]

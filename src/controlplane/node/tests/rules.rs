@@ -658,3 +658,36 @@ fn a_new_rule_for_a_network_of_compose_gets_a_warning() {
     assert!(warns(&mut host, &["deny internet"], &[]));
     assert!(!warns(&mut host, &[], &["deny internet"]));
 }
+
+#[test]
+fn a_deny_of_a_subnet_warns_while_the_other_family_leads_around_it() {
+    let ([mut host, _], red) = cluster();
+    let warning =
+        |host: &NodeState, texts: &[&str]| host.warnings_on_rules(&Subject::Network(red), &rules(texts)).concat();
+    assert_eq!(warning(&host, &["deny 10.0.0.0/8"]), "");
+
+    let update = NetworkUpdate { subnets_add: vec!["fd01::/64".parse().unwrap()], ..NetworkUpdate::default() };
+    decide(&mut host, |host, now| host.update_network(now, &red, &update, &[]));
+    let db = attach(&mut host, &red, 2);
+    let link_local = db.mac.link_local().to_string();
+    for (texts, words) in [
+        (&["deny 10.0.0.0/8"][..], "does not cover IPv6"),
+        (&["deny 10.0.0.0/8"], "also deny fd01::/64 and fe80::/10"),
+        (&["deny ingress fd01::/64"], "can still connect from 10.1.0."),
+        (&["deny 10.0.0.0/8", "allow any:5432"], "does not cover IPv6"),
+        (&["deny 10.0.0.0/8", "deny fd01::/64"], &link_local),
+    ] {
+        assert!(warning(&host, texts).contains(words), "{texts:?}: {}", warning(&host, texts));
+    }
+    for texts in [
+        &["deny 192.168.0.0/16"][..],
+        &["deny 10.1.0.1"],
+        &["allow 10.0.0.0/8"],
+        &["deny 10.0.0.0/8", "allow pypi.org"],
+        &["deny 10.0.0.0/8:22", "allow any:5432"],
+        &["deny 10.0.0.0/8", "deny network:red"],
+        &["deny 10.0.0.0/8", "deny fd01::/64", "deny fe80::/10"],
+    ] {
+        assert_eq!(warning(&host, texts), "", "{texts:?}");
+    }
+}

@@ -60,14 +60,17 @@ impl Control {
     }
 
     /// The notes on rules that were given with a new network or container.
-    pub(in crate::daemon) fn notes_on_specs(&self, specs: &[api::RuleSpec]) -> Vec<String> {
+    pub(in crate::daemon) fn notes_on_specs(&self, subject: &Subject, specs: &[api::RuleSpec]) -> Vec<String> {
         let node = &self.lock().node;
-        node.notes_on_rules(&node.resolve_rules(specs).unwrap_or_default())
+        let rules = node.resolve_rules(specs).unwrap_or_default();
+        let mut notes = node.notes_on_rules(&rules);
+        notes.extend(node.warnings_on_other_family(subject, &Vec::from_iter(&rules)));
+        notes
     }
 
     /// An engine shows its user nothing of a call that succeeds, so the notes go into the log and `vxmesh events`.
-    pub(in crate::daemon) fn log_notes_on_specs(&self, specs: &[api::RuleSpec]) {
-        for note in self.notes_on_specs(specs) {
+    pub(in crate::daemon) fn log_notes_on_specs(&self, subject: &Subject, specs: &[api::RuleSpec]) {
+        for note in self.notes_on_specs(subject, specs) {
             tracing::info!("{note}");
         }
     }

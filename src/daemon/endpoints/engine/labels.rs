@@ -88,7 +88,7 @@ impl Control {
         }
 
         self.sync_limits(id);
-        self.log_notes_on_specs(rules);
+        self.log_notes_on_specs(&Subject::Endpoint(*id), rules);
         Ok(())
     }
 

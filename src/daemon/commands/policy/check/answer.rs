@@ -1,0 +1,98 @@
+//! Words the answer of a check.
+
+use vxmesh_controlplane::tables::Tables;
+use vxmesh_datapath::core::policy::{ANY_PUBLIC_ADDRESS, Direction, Peer, PolicyVerdict, RefusalCause, Target};
+
+use super::paths::CheckedPath;
+use super::ruling::Ruling;
+use crate::api;
+use crate::daemon::shared::docker_bridge::leave_bridge;
+use crate::daemon::shared::policy_view;
+
+/// Builds the answer of `policy check` from the firewall's `ruling`. Its reason is one sentence: the connection, the
+/// outcome, and why.
+pub(super) fn decision(
+    tables: &Tables,
+    check: &api::PolicyCheck,
+    target: &Target,
+    ruling: &Ruling<'_>,
+) -> api::PolicyDecision {
+    let Ruling { verdict, address, ref obstacle, .. } = *ruling;
+    let connection = connection_text(check, target);
+
+    let allowed = ruling.passes();
+    let dry_run = allowed && matches!(verdict, PolicyVerdict::WouldRefuse(_));
+    let outcome = match (allowed, dry_run) {
+        (false, _) => "is refused",
+        (true, true) => "is allowed in dry-run mode, but would otherwise be refused",
+        (true, false) => "is allowed",
+    };
+
+    let place = if ruling.evaded.is_some() { format!(" at {address}") } else { String::new() };
+    api::PolicyDecision {
+        allowed,
+        dry_run,
+        reason: format!("{connection} {outcome}{place}{}", cause_clause(tables, ruling)),
+        rule: verdict.rule().filter(|_| obstacle.is_none()).and_then(|id| policy_view::rule_by_id(tables, id)),
+        address: Some(address).filter(|address| *address != ANY_PUBLIC_ADDRESS),
+        warnings: Vec::from_iter(evasion_warning(tables, target, ruling)),
+    }
+}
+
+/// Says which rule the connection evades by another address of its peer.
+fn evasion_warning(tables: &Tables, target: &Target, ruling: &Ruling<'_>) -> Option<String> {
+    let evaded = ruling.evaded.as_ref()?;
+    let outcome = if evaded.passes() { "would be refused" } else { "is refused" };
+    Some(format!(
+        "{} has several addresses, and {} {outcome}{}",
+        target.peer,
+        evaded.address,
+        cause_clause(tables, evaded)
+    ))
+}
+
+/// The answer of `policy check` for a connection that takes Docker's bridge instead of `path`.
+pub(super) fn bridge_decision(
+    tables: &Tables,
+    check: &api::PolicyCheck,
+    target: &Target,
+    path: &CheckedPath<'_>,
+) -> api::PolicyDecision {
+    let outcome = if tables.has_rules(path.interface) { "can bypass the rules" } else { "bypasses vxmesh" };
+    let reason = format!(
+        "{} {outcome}, because {} uses Docker's bridge: {}",
+        connection_text(check, target),
+        path.interface.name,
+        leave_bridge(tables, path.interface)
+    );
+    let address = Some(path.other.ip).filter(|address| *address != ANY_PUBLIC_ADDRESS);
+    api::PolicyDecision { allowed: true, reason, address, ..Default::default() }
+}
+
+/// `CLIENT -> SERVER:PORT`.
+fn connection_text(check: &api::PolicyCheck, target: &Target) -> String {
+    match check.direction {
+        Direction::Egress => format!("{} -> {target}", check.subject),
+        Direction::Ingress => {
+            // The port belongs to the subject, which is the server. Format it as `any:443`, and cut `any` off.
+            let server = Target { peer: Peer::Any, ports: target.ports }.to_string();
+            format!("{} -> {}{}", target.peer, check.subject, server.trim_start_matches("any"))
+        }
+    }
+}
+
+/// The end of a decision's sentence, which says why.
+fn cause_clause(tables: &Tables, ruling: &Ruling<'_>) -> String {
+    if let Some(obstacle) = &ruling.obstacle {
+        return format!(": {obstacle}");
+    }
+    if let Some(id) = ruling.verdict.rule() {
+        return format!(" by rule {id} ({})", tables.describe_rule(id).unwrap_or_default());
+    }
+
+    match ruling.verdict.refusal() {
+        None => ": no rule blocks it".to_owned(),
+        Some(RefusalCause::NotAllowed) => format!(": no {} rule of {} allows it", ruling.direction, ruling.by.name),
+        Some(cause) => format!(": {cause}"),
+    }
+}
