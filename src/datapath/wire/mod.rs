@@ -34,6 +34,7 @@
 //! | [`ecn`] | ECN marks across a tunnel | RFC 6040 |
 //! | [`gso`] | GSO: segments a super-frame | – |
 //! | [`ufo`] | UFO: fragments a VM's long UDP datagram | RFC 791, 8200 |
+//! | `fragment` | fragments an IPv4 packet for a narrow path | RFC 791 |
 //! | [`coalesce`] | GRO: coalesces the frames of a flow into a super-frame | – |
 //! | [`quote`] | the packet that an ICMP error quotes | RFC 792, 4443 |
 //! | [`nat`] | NAT: rewrites addresses and ports, with incremental checksums | RFC 1624 |
@@ -49,6 +50,7 @@ pub mod checksum;
 pub mod coalesce;
 pub mod echo;
 pub mod ecn;
+pub(crate) mod fragment;
 pub mod frame;
 pub mod gso;
 pub(crate) mod host_name;

@@ -8,7 +8,7 @@ use super::{checksum, put16};
 /// The Next Header value of IPv6's fragment header.
 const NEXTHDR_FRAGMENT: u8 = 44;
 /// The least data in a fragment but the last, in bytes. Long headers must not make thousands of fragments.
-const MIN_FRAGMENT_PAYLOAD: usize = 256;
+pub(super) const MIN_FRAGMENT_PAYLOAD: usize = 256;
 
 /// Does UDP fragmentation offload (UFO) in software: computes the checksum of the UDP datagram in `frame`, and splits
 /// the datagram into IP fragments of at most `mtu` bytes, each in its own Ethernet frame. `id` is the identification
@@ -69,7 +69,7 @@ fn fragment_headers(frame: &[u8], view: &View, id: u32) -> Option<Vec<u8>> {
 }
 
 /// Writes a fragment's length, and its offset in bytes. `view` is that of the whole datagram.
-fn write_length_and_offset(fragment: &mut [u8], view: &View, offset: usize, more: bool) {
+pub(super) fn write_length_and_offset(fragment: &mut [u8], view: &View, offset: usize, more: bool) {
     let length = (fragment.len() - View::L3) as u16;
     if view.net == Net::V6 {
         put16(fragment, View::L3 + 4, length - 40);

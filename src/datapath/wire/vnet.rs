@@ -176,6 +176,16 @@ impl Header {
 }
 
 impl Offload {
+    /// The length of the frame's IP packet, or of its longest segment.
+    #[inline]
+    pub(crate) fn packet_len(&self, view: &View) -> usize {
+        let end = match self.gso {
+            Some(gso) => view.end.min(view.payload + usize::from(gso.size)),
+            None => view.end,
+        };
+        end - View::L3
+    }
+
     /// A whole, complete frame.
     pub const NONE: Offload = Offload { checksum: None, gso: None };
 

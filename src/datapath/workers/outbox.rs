@@ -31,7 +31,8 @@ use crate::core::stats::traffic::TrafficVolume;
 use crate::core::switch::Encap;
 use crate::core::uplink::UplinkUser;
 use crate::wire::ecn::{self, Ecn};
-use crate::wire::frame::{Net, SMALLEST_MTU_V6, View, protocol};
+use crate::wire::fragment::{cannot_shrink, forbids_fragments, split_ipv4};
+use crate::wire::frame::{Net, View, protocol};
 use crate::wire::gso::Split;
 use crate::wire::mac::Mac;
 use crate::wire::nat::is_partial;
@@ -49,6 +50,9 @@ const MAX_OUTBOX_FRAMES: usize = 256;
 /// Number of source ports for all flows but TCP's. With fewer ports, more frames of one size can
 /// share a message.
 const NON_TCP_SOURCE_PORTS: usize = 2;
+
+/// The frames into which one IPv4 packet was split.
+type Fragments = Vec<Vec<u8>>;
 
 /// A frame for other hosts, which lies in the outbox's slot.
 #[derive(Clone, Copy, Debug)]
@@ -163,7 +167,7 @@ impl UplinkTemplate {
     fn packet(&self, out: &OutFrame<'_>, bytes: Box<[u8]>) -> QueuedPacket {
         let UplinkTemplate { user, host, tunnel, flow, flow_socket, overhead } = *self;
         let ecn = Ecn::from_tos(out.view.tos);
-        let target = UplinkTarget::Frame { tunnel, port: out.port, fragments: needs_fragments(out.view, bytes.len()) };
+        let target = UplinkTarget::Frame { tunnel, port: out.port, fragments: needs_fragments(&bytes, out.view) };
         let wire_len = overhead + bytes.len();
         QueuedPacket { user, host, flow, flow_socket, ecn, bytes, wire_len, target }
     }
@@ -231,6 +235,64 @@ impl Outbox {
     /// Queues the frame in the slot for each of these VTEPs. The frame leaves with
     /// [`Outbox::flush`] at the latest.
     pub(super) fn send(&mut self, plan: &Plan, now: Now, out: &OutFrame<'_>, to: &[IpAddr]) {
+        let may_fragment = out.view.net == Net::V4 && !forbids_fragments(&self.memory[self.range(out.len)], out.view);
+        if may_fragment && let Some(packets) = self.fragment(plan, out, to) {
+            return self.send_fragments(plan, now, out, &packets, to);
+        }
+        self.send_whole(plan, now, out, to);
+    }
+
+    /// The fragments of the IPv4 packet in the slot, or of each of its segments, if it exceeds the path MTU to one of
+    /// the VTEPs and its sender cannot be told so. Fragments of the outer packet would not do: the kernel knows nothing
+    /// of a path MTU that only probes have found, and many firewalls drop them.
+    #[inline(never)]
+    fn fragment(&self, plan: &Plan, out: &OutFrame<'_>, to: &[IpAddr]) -> Option<Vec<Fragments>> {
+        let OutFrame { view, offload, .. } = *out;
+        let frame = &self.memory[self.range(out.len)];
+        let network = plan.network(out.vni)?;
+        let mtu = to.iter().map(|vtep| network.mtu_to(*vtep)).min()?;
+        let len = offload.packet_len(view);
+        if len <= usize::from(mtu) || !cannot_shrink(frame, view, len) {
+            return None;
+        }
+
+        // Only the whole packet has a checksum, so no receiver could complete it later.
+        let Some(gso) = offload.gso else {
+            let mut packet = frame.to_vec();
+            finish_checksum(&mut packet, out, || false);
+            return Some(vec![split_ipv4(&packet, mtu)?]);
+        };
+
+        let split = Split::new(frame, view, gso)?;
+        let mut segment = vec![0; split.segment_len()];
+        let mut packets = Vec::new();
+        for i in 0..split.segments() {
+            let segment_len = split.write(i, &mut segment);
+            packets.push(split_ipv4(&segment[..segment_len], mtu)?);
+        }
+        Some(packets)
+    }
+
+    /// Sends the fragments of `packets` in place of the frame `out`, as part of its flow.
+    #[cold]
+    fn send_fragments(&mut self, plan: &Plan, now: Now, out: &OutFrame<'_>, packets: &[Fragments], to: &[IpAddr]) {
+        // One packet's fragments fit the frame's slot, but not all. So each packet leaves at once, and the next reuses
+        // the slot. A flush would also free the memory before it, where frames for local TAPs may be waiting.
+        let slot = self.at;
+        for fragments in packets {
+            for fragment in fragments {
+                let range = self.range(fragment.len());
+                self.memory[range].copy_from_slice(fragment);
+                self.send_whole(plan, now, &OutFrame { len: fragment.len(), offload: &Offload::NONE, ..*out }, to);
+            }
+            self.send_all(plan, now);
+            self.at = slot;
+        }
+    }
+
+    /// As [`Outbox::send`], for a frame that is not to be fragmented.
+    #[inline(always)]
+    fn send_whole(&mut self, plan: &Plan, now: Now, out: &OutFrame<'_>, to: &[IpAddr]) {
         if self.uplink.hosts.is_none() {
             return self.send_now(plan, now, out, to);
         }
@@ -359,7 +421,7 @@ impl Outbox {
                 step: 0,
                 frame: frame.clone(),
                 port,
-                fragments: needs_fragments(view, len),
+                fragments: needs_fragments(&self.memory[frame.clone()], view),
             });
         }
     }
@@ -505,8 +567,7 @@ impl Outbox {
         let ecn = Ecn::from_tos(view.tos);
         // The first segment is kept for an ICMP error to quote, in case the path MTU is too small.
         let head = start..start + split.segment_len();
-        // No ICMP error makes IPv6 go below 1,280 bytes, so for such segments the kernel may fragment outer packets.
-        let fragments = needs_fragments(view, head.len());
+        let fragments = needs_fragments(&self.memory[head.clone()], view);
         Ok(GsoBatch { hash, tunnel, sender, to, ecn, bytes, size, head, view: *view, port, fragments })
     }
 
@@ -646,10 +707,11 @@ fn too_big(port: Option<PortId>, frame: Vec<u8>, mtu: Option<u16>) -> Option<Ove
     Some(OversizedFrame { port: port?, frame, mtu: mtu? })
 }
 
-/// Whether the outer packet must be fragmented if the path MTU is too small for a frame of `len` bytes. No ICMP error
-/// makes an IPv6 sender go below 1,280 bytes (RFC 8200 section 5).
-fn needs_fragments(view: &View, len: usize) -> bool {
-    view.net == Net::V6 && len <= View::L3 + usize::from(SMALLEST_MTU_V6)
+/// Whether the outer packet must be fragmented if the path MTU is too small for a frame, or a GSO frame's segment.
+/// For IPv4, that is left to do only where the kernel knows of a lower path MTU than the plan, as to a foreign VTEP.
+#[inline]
+fn needs_fragments(frame: &[u8], view: &View) -> bool {
+    cannot_shrink(frame, view, frame.len().saturating_sub(View::L3))
 }
 
 /// The sending socket of a flow with this hash. TCP flows spread over all source ports, because

@@ -161,6 +161,8 @@ fn narrow(mtu: u16, vteps: fn(u8) -> IpAddr, options: &str) {
     let [near, far] = [(0, ""), (1, "--service web")].map(|(host, more)| {
         let ns = Netns::new("box");
         hosts[host].attach("red", &ns, more);
+        // Some kernels have this floor anyway. They clear DF there, and leave the rest to vxmesh.
+        ns.enter(|| _ = std::fs::write("/proc/sys/net/ipv4/route/min_pmtu", "1280"));
         ns
     });
     let _mirrors = [AddressMirror::start(&outside), AddressMirror::start(&far)];

@@ -62,11 +62,7 @@ impl<'a> FrameContext<'a> {
     /// Length of the IP packet in bytes; for a super-frame, of its longest segment.
     #[inline]
     pub(super) fn packet_len(&self) -> usize {
-        let end = match self.offload.gso {
-            Some(gso) => self.view.end.min(self.view.payload + usize::from(gso.size)),
-            None => self.view.end,
-        };
-        end - View::L3
+        self.offload.packet_len(self.view)
     }
 
     /// The number of frames on the wire, after segmentation.

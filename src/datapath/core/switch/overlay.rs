@@ -18,6 +18,7 @@ use crate::core::limits::token_bucket::{KeyedRateLimiter, TokenRate};
 use crate::core::plan::{ForwardTarget, NetworkPlan, PortId};
 use crate::core::shard::ShardId;
 use crate::core::stats::drops::DropReason;
+use crate::wire::fragment::cannot_shrink;
 use crate::wire::frame::{Net, SMALLEST_MTU_V6, protocol};
 use crate::wire::mac::Mac;
 use crate::wire::mss;
@@ -84,14 +85,15 @@ impl OverlayState {
         }
     }
 
-    /// Forwards a container's frame to a VTEP, if it fits the path MTU. If the path MTU is below the network's, clamps
-    /// the MSS in SYNs, so that new connections fit from the start.
+    /// Forwards a container's frame to a VTEP, if it fits the path MTU or the outbox will fragment it. If the path MTU
+    /// is below the network's, clamps the MSS in SYNs, so that new connections fit from the start.
     #[inline]
     fn tunnel(&mut self, arrival: FrameContext, frame: &mut [u8], vtep: IpAddr) -> FrameVerdict {
         let FrameContext { network, view, offload, .. } = arrival;
         let mtu = network.mtu_to(vtep);
-        let largest = if view.net == Net::V6 { mtu.max(SMALLEST_MTU_V6) } else { mtu };
-        if arrival.packet_len() > usize::from(largest) && !is_edge_datagram(arrival, mtu) {
+        let len = arrival.packet_len();
+        if len > usize::from(mtu) && !cannot_shrink(frame, view, len) && !is_edge_datagram(arrival, mtu) {
+            let largest = if view.net == Net::V6 { mtu.max(SMALLEST_MTU_V6) } else { mtu };
             return self.replies.error(arrival, frame, IcmpError::TooBig(largest));
         }
         if mtu < network.mtu {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use proptest::{prop_assert_eq, proptest};
 
 use super::*;
+use crate::core::plan::NetworkPlanSpec;
 use crate::core::seal::ShardSessions;
 use crate::core::seal::cipher::{CipherBackend, CipherSuite};
 use crate::core::seal::{CipherOffer, Seal};
@@ -126,6 +127,36 @@ fn what_is_kept_stays_until_the_batch_ends() {
     lab.outbox.flush(&lab.plan, Now::ZERO);
     assert!(lab.outbox.fill(&lab.plan, Now::ZERO, &[8; 300]));
     assert_eq!(lab.outbox.memory[kept], [8; 300]);
+}
+
+#[test]
+fn ipv4_without_df_leaves_in_fragments_that_fit_the_path() {
+    const PATH_MTU: u16 = 1204;
+    const SEGMENTS: usize = 20;
+    let mut lab = lab();
+    let spec = NetworkPlanSpec { mtu: 1280, narrow: vec![(HERE, PATH_MTU)], ..NetworkPlanSpec::default() };
+    lab.plan = Plan::new(7, HERE, [Arc::new(NetworkPlan::new(7, Vni::new(5).unwrap(), spec))]);
+    assert!(lab.outbox.fill(&lab.plan, Now::ZERO, &[7; 300]));
+    let kept = lab.outbox.range(300);
+    lab.outbox.keep(300);
+
+    let datagram = |len| Packet { dont_fragment: false, ..Packet::udp(&vec![1; len]) };
+    lab.hand_over(&datagram(1252).build(Sum::Complete), None, &[HERE]);
+    let gso = Gso { kind: UDP, size: 1252 };
+    lab.hand_over(&datagram(SEGMENTS * 1252).build(Sum::Partial), Some(gso), &[HERE]);
+
+    let mut lengths = Vec::new();
+    let patience = Instant::now() + Duration::from_secs(20);
+    while lengths.len() < 2 * (1 + SEGMENTS) && Instant::now() < patience {
+        let _ = lab.inbox.receive(&lab.socket);
+        for arrival in lab.inbox.arrivals() {
+            let message = &lab.inbox.memory[arrival.range.clone()];
+            let datagrams = message.chunks(arrival.gro_size.unwrap_or(message.len()));
+            lengths.extend(datagrams.map(|datagram| datagram.len() - vxlan::LEN - View::L3));
+        }
+    }
+    assert_eq!(lengths, [usize::from(PATH_MTU), 96].repeat(1 + SEGMENTS));
+    assert_eq!(lab.outbox.memory[kept], [7; 300]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use super::host_ports::may_leave;
 use super::icmp::traffic_class;
-use super::packet::{EchoKind, OutboundPacket, container, copy_with_checksum, forbids_fragments, outbound_key};
+use super::packet::{EchoKind, OutboundPacket, container, copy_with_checksum, outbound_key};
 use super::state::{NAT_STARTUP_GRACE, Nat};
 use super::udp_sources::relay_order;
 use crate::core::balance::{OriginalDestination, TransportPacket};
@@ -17,6 +17,7 @@ use crate::core::policy::HTTP_PORT;
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::core::switch::icmp::{self, IcmpError, is_link_local};
+use crate::wire::fragment::{cannot_shrink, forbids_fragments};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
@@ -234,7 +235,8 @@ impl Nat<'_> {
         let Some((there, egress)) = there else {
             return self.inside.replies.error(arrival, frame, IcmpError::HostUnreachable);
         };
-        if arrival.packet_len() > usize::from(there.mtu) {
+        let len = arrival.packet_len();
+        if len > usize::from(there.mtu) && !cannot_shrink(frame, arrival.view, len) {
             return self.inside.replies.error(arrival, frame, IcmpError::TooBig(there.mtu));
         }
 

@@ -12,6 +12,7 @@ use crate::core::plan::{Egress, ForwardTarget};
 use crate::core::switch::arrival::FrameContext;
 use crate::core::switch::icmp::{self, IcmpPeek};
 use crate::core::switch::router::rewrite;
+use crate::wire::fragment::forbids_fragments;
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::nat::{Side, translate};
 use crate::wire::vnet::{self, Offload};
@@ -119,12 +120,6 @@ fn fragmentation(arrival: FrameContext, frame: &[u8]) -> Fragmentation {
         // The container's host takes no ICMP error from this one, so large replies would vanish.
         ForwardTarget::Vtep(_) => Fragmentation::AsNeeded,
     }
-}
-
-/// Whether a packet has DF. An IPv6 packet without a fragment header counts as one that has.
-pub(super) fn forbids_fragments(frame: &[u8], view: &View) -> bool {
-    const IPV4_DONT_FRAGMENT: u8 = 0x40;
-    !view.fragment && (view.net == Net::V6 || frame[View::L3 + 6] & IPV4_DONT_FRAGMENT != 0)
 }
 
 /// A copy of the frame, with a partial checksum completed.

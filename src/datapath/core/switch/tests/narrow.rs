@@ -67,6 +67,21 @@ fn what_does_not_fit_a_narrow_path_is_answered() {
 }
 
 #[test]
+fn below_1280_bytes_only_ipv4_with_df_is_answered() {
+    const VERY_NARROW: u16 = 1204;
+    let lab = || SwitchLab::new(NetworkPlanSpec { narrow: vec![(member(), VERY_NARROW)], ..spec() });
+    let packet_of = |len: usize| udp((a().mac, a().v4), (remote().mac, remote().v4), len - 20);
+    let too_big = FrameVerdict::Reply(Some(DropReason::TooBig));
+
+    assert_eq!(lab().port(A, &mut packet_of(1280)), FrameVerdict::To(ForwardTarget::Vtep(member())));
+    assert_eq!(lab().port(A, &mut packet_of(1281)), too_big);
+
+    let mut with_df = packet_of(1205);
+    checksum::put_in_ipv4(&mut with_df[View::L3..], 6, 0x4000);
+    assert_eq!(lab().port(A, &mut with_df), too_big);
+}
+
+#[test]
 fn connections_over_a_narrow_path_hear_of_it() {
     for (ip, size) in BOTH.into_iter().zip([1310, 1290]) {
         for complete in [true, false] {
