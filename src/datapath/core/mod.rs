@@ -28,6 +28,7 @@ pub mod collections;
 pub mod connections;
 pub mod conntrack;
 pub mod edge;
+pub mod family;
 pub mod frames;
 pub mod hidden;
 pub mod id;

@@ -90,7 +90,7 @@ impl EndpointPolicy {
     }
 
     /// As [`EndpointPolicy::governs`], without the rules in a dry run.
-    pub(crate) fn enforces(&self, direction: Direction) -> bool {
+    pub fn enforces(&self, direction: Direction) -> bool {
         self.is_pending || self.kinds(direction).is_enforced
     }
 
@@ -234,7 +234,7 @@ impl EndpointPolicy {
 
     /// As [`EndpointPolicy::judge`], for a client that is not the endpoint's own host. Programs of other hosts and some
     /// clients of published ports have the gateway's address too.
-    pub(crate) fn judge_stranger(&self, attempt: &Attempt<'_>, around: &impl Neighborhood) -> PolicyVerdict {
+    pub fn judge_stranger(&self, attempt: &Attempt<'_>, around: &impl Neighborhood) -> PolicyVerdict {
         if !self.governs(attempt.direction) {
             return PolicyVerdict::Allow(None);
         }
@@ -313,14 +313,14 @@ impl EndpointPolicy {
         matches
     }
 
-    fn kinds(&self, direction: Direction) -> &RuleKinds {
+    pub(super) fn kinds(&self, direction: Direction) -> &RuleKinds {
         match direction {
             Direction::Egress => &self.egress,
             Direction::Ingress => &self.ingress,
         }
     }
 
-    fn indexes(&self, direction: Direction) -> impl Iterator<Item = &RuleIndex> {
+    pub(super) fn indexes(&self, direction: Direction) -> impl Iterator<Item = &RuleIndex> {
         self.sets.iter().map(move |set| set.index(direction))
     }
 }

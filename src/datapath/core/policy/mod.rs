@@ -15,6 +15,7 @@
 //! | `rule_set` | the rules of one subject, indexed. All its endpoints share them |
 //! | `dry_run`, `matches` | the rules that match a connection, with and without those in a dry run |
 //! | `endpoint` | the rule sets of one endpoint, and its verdicts |
+//! | `other_family` | the clients that may reach an endpoint by an address family that it lacks |
 //!
 //! `controlplane::node::rules` keeps rules in the cluster's entries, and `controlplane::tables::policy` puts them into
 //! the plan.
@@ -24,6 +25,7 @@ mod dry_run;
 mod endpoint;
 mod labels;
 mod matches;
+mod other_family;
 mod parse;
 mod presets;
 mod rule;
@@ -38,6 +40,7 @@ pub use self::action::Action;
 pub use self::endpoint::{EndpointPolicy, Neighborhood, PeerPlace};
 pub(crate) use self::endpoint::{HTTP_PORT, HTTPS_PORT};
 pub use self::labels::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, check_labels};
+pub use self::other_family::OtherFamilyClients;
 pub use self::parse::{WrittenTarget, parse_rule_targets, parse_targets};
 pub use self::presets::PRESETS;
 pub use self::rule::{Direction, Rule, RuleId, RuleSpec, Subject};

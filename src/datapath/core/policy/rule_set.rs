@@ -6,6 +6,7 @@ use ipnet::IpNet;
 
 use super::action::Action;
 use super::dry_run::WithDryRun;
+use super::other_family::ScopeEffect;
 use super::rule::{Direction, Rule, RuleId, Subject};
 use super::tag::PeerTag;
 use super::target::{Peer, Ports};
@@ -111,6 +112,8 @@ pub(super) struct RuleIndex {
     domains: Vec<(Box<str>, Clause)>,
     /// The ports on which some name is denied, and whether that is a dry run. A blocklist has few different ones.
     pub(super) denied_name_ports: Vec<(Ports, bool)>,
+    /// Each once. Only ingress rules have any.
+    pub(super) scope_effects: Vec<ScopeEffect>,
 }
 
 impl RuleSet {
@@ -170,6 +173,10 @@ impl RuleIndex {
 
         index.denied_name_ports.sort_unstable();
         index.denied_name_ports.dedup();
+
+        index.scope_effects.sort_unstable();
+        index.scope_effects.dedup();
+        index.scope_effects.shrink_to_fit();
         index
     }
 
@@ -191,6 +198,7 @@ impl RuleIndex {
         if rule.denies_name() {
             self.denied_name_ports.push((clause.ports, clause.dry_run));
         }
+        self.scope_effects.extend(ScopeEffect::of(rule));
 
         match peer {
             Peer::Host => self.scopes.push((AddressScope::Host, clause)),
