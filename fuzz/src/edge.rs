@@ -66,6 +66,7 @@ pub(crate) fn exit() -> Egress {
         hosts: vec![OWN, MEMBER],
         node_ids: vec![[1; 32], [2; 32]],
         udp_sources: Arc::default(),
+        other_family: Arc::default(),
     }
 }
 

@@ -124,4 +124,7 @@ pub(crate) struct HostPort {
     /// The host's addresses at which Docker itself publishes the port. `None` before version 0.8.
     #[serde(default)]
     pub(crate) open_in_docker: Option<Vec<IpAddr>>,
+    /// Where ingress rules keep it closed, since they could not judge that address family. As in `open`.
+    #[serde(default)]
+    pub(crate) closed_by_rules: Vec<IpAddr>,
 }

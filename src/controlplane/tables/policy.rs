@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use vxmesh_datapath::core::balance::BackendHealth;
-use vxmesh_datapath::core::plan::EgressDenyList;
+use vxmesh_datapath::core::plan::{EgressDenyList, appears_as_gateway};
 use vxmesh_datapath::core::policy::{
     Attempt, Direction, EndpointPolicy, Labels, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, Rule, RuleId, RuleSet,
     Subject,
@@ -220,6 +220,25 @@ impl Tables {
             }
             None => policy.judge(attempt, &around),
         }
+    }
+
+    /// As [`Tables::judge`], for a client outside the endpoint's network, which comes through a published port. At a
+    /// loopback or link-local address, it is judged as the gateway.
+    ///
+    /// Any other client of a family that the endpoint lacks is judged by its own address, because the port is open to
+    /// it only if the rules admit that too: see [`Tables::port_closed_to_family`].
+    pub fn judge_outside_client(&self, endpoint: &EndpointRecord, attempt: &Attempt<'_>) -> PolicyVerdict {
+        let Some(policy) = self.compile_policy(endpoint) else { return PolicyVerdict::Allow(None) };
+        let Some(network) = self.network_of(endpoint) else { return PolicyVerdict::Allow(None) };
+
+        let client = attempt.peer;
+        let server = match endpoint.addresses.iter().find(|ip| ip.is_ipv4() == client.is_ipv4()) {
+            None if client.is_loopback() => endpoint.addresses.first(),
+            of_same_family => of_same_family,
+        };
+        let pool = server.filter(|ip| appears_as_gateway(client, **ip)).and_then(|ip| network.pool_of(*ip));
+        let seen = Attempt { peer: pool.map_or(client, |pool| pool.gateway), ..*attempt };
+        policy.judge_stranger(&seen, &RecordedNeighborhood { tables: self, network, endpoint })
     }
 
     /// The address by which the cluster knows an endpoint's host.

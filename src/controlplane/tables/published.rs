@@ -4,6 +4,7 @@ mod claims;
 mod conflicts;
 mod host_mode;
 mod local;
+mod other_family;
 mod owner;
 mod siblings;
 mod sockets;
@@ -48,7 +49,14 @@ impl Tables {
                 claims.push(PortClaim { owner, host, state });
             }
         }
-        self.resolve_claims(claims)
+        let mut port_states = self.resolve_claims(claims);
+
+        // Only now, so that a socket that rules close does not fall to another owner.
+        let limits = self.other_family_limits();
+        for state in &mut port_states {
+            state.close_limited(&limits, own);
+        }
+        port_states
     }
 
     /// The best state among the hosts to which an owner's ports lead.
@@ -90,7 +98,12 @@ impl Tables {
                 Some(other) if !other.internal => Err(PortClosedReason::OtherNetwork(other.name.clone())),
                 _ => bindings(port, network, targets, own),
             };
-            port_states.push(PublishedPortState { owner: *owner.id(), port: port.clone(), bindings });
+            port_states.push(PublishedPortState {
+                owner: *owner.id(),
+                port: port.clone(),
+                bindings,
+                closed_by_rules: Vec::new(),
+            });
         }
         port_states
     }
@@ -134,6 +147,10 @@ impl Tables {
             for PublishedPortState { port, .. } in idle {
                 all.extend(sockets_with_targets(network, port, &bind_addresses(port.bind.as_ref(), own), &targets));
             }
+        }
+
+        if !all.is_empty() {
+            other_family::close_limited(&mut all, &self.other_family_limits(), own);
         }
         all
     }

@@ -1,5 +1,6 @@
 mod encrypted;
 mod incremental;
+mod other_family;
 mod peer_states;
 mod published;
 mod services;

@@ -2,6 +2,7 @@
 
 use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{Tables, listed};
+use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::policy::{Rule, RuleId};
 
 use crate::api;
@@ -17,6 +18,11 @@ pub(in crate::daemon) fn rule(subject: &str, id: RuleId, rule: &Rule) -> api::Po
 
 pub(in crate::daemon) fn rule_by_id(tables: &Tables, id: RuleId) -> Option<api::PolicyRule> {
     tables.find_rule(id).map(|(subject, found)| rule(&tables.subject_name(subject), id, found))
+}
+
+/// Says of a published port that rules have closed it to a family that its containers lack, and why.
+pub(in crate::daemon) fn closed_to(family: IpFamily) -> String {
+    format!("closed to {family} clients, because ingress rules would see them all as the gateway")
 }
 
 /// Each host logs each change, with the host that has signed it. A compromised member would not log its own.

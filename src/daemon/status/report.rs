@@ -35,6 +35,7 @@ impl Control {
                 .chain(self.held_back(&|_| true))
                 .chain(self.cpu_shortage.note())
                 .chain(self.lost_bridge_notes())
+                .chain(self.edge.other_family_notes())
                 .collect(),
             confinement: privileges::in_force(),
             settings: self.settings_in_force(),

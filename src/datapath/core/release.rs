@@ -64,6 +64,8 @@ impl Release {
     pub const WITH_DIRECT_CLIENTS: Release = Release(0, 8);
     /// Uses the cluster's network when Compose creates it again.
     pub const WITH_ADOPTED_NETWORKS: Release = Release(0, 8);
+    /// The first release whose nodes close a published port to an address family that ingress rules cannot judge.
+    pub const WITH_CLOSED_FAMILIES: Release = Release(0, 10);
 
     /// Parses a version such as `0.2.0`. Anything unparsable counts as the first release.
     pub fn of(program: &str) -> Release {

@@ -5,6 +5,7 @@ mod between;
 mod lab;
 mod long;
 mod opened;
+mod outside_clients;
 mod resolver;
 mod server_names;
 pub(crate) mod sites;

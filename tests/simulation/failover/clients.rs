@@ -117,6 +117,7 @@ impl SimulatedDataplane {
             hosts,
             node_ids,
             udp_sources: Arc::default(),
+            other_family: Arc::new(tables.other_family_limits()),
         };
         tables.set_exit(Some(Arc::new(egress)));
 

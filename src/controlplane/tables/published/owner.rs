@@ -60,6 +60,14 @@ impl Tables {
         services.chain(endpoints).filter(|owner| !owner.published().is_empty())
     }
 
+    /// A service or a container that publishes ports, for a sentence: `service shop`.
+    pub fn publisher_name(&self, owner: &Id) -> Option<String> {
+        match self.services.get(owner) {
+            Some(service) => Some(format!("service {}", service.name)),
+            None => Some(format!("container {}", self.endpoints.get(owner)?.name)),
+        }
+    }
+
     /// The publishers, and the absent endpoints that still reserve their ports.
     pub(super) fn port_owners(&self) -> impl Iterator<Item = PortPublisher<'_>> {
         self.publishers().chain(self.absent.publishers().map(PortPublisher::Endpoint))

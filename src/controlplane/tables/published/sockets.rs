@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::plan::IngressTarget;
 use vxmesh_datapath::wire::frame::protocol;
 
@@ -17,6 +18,10 @@ pub struct ListenSocket {
 }
 
 impl ListenSocket {
+    pub fn family(&self) -> IpFamily {
+        IpFamily::of(self.at.ip())
+    }
+
     /// The key of the plan's hairpin table for this socket at `ip`.
     pub(super) fn called_at(&self, ip: IpAddr) -> (SocketAddr, u8) {
         let protocol = if self.udp { protocol::UDP } else { protocol::TCP };
@@ -34,6 +39,8 @@ pub struct PublishedPortState {
     /// The sockets to open on this host, each with its destination; or the reason why there are
     /// none.
     pub bindings: Result<Vec<(ListenSocket, IngressTarget)>, PortClosedReason>,
+    /// The sockets that stay closed, because ingress rules could not judge the clients of their address family.
+    pub closed_by_rules: Vec<ListenSocket>,
 }
 
 /// Why a published port is closed on this host.
@@ -63,6 +70,9 @@ pub enum PortClosedReason {
     /// The container publishes the port on several networks, and clients come through another one.
     #[error("the port forwards to the container on network {0}")]
     OtherNetwork(String),
+    /// Rules close this address family, and the port has no socket in the other.
+    #[error("its containers have no {0}, so their ingress rules would see all {0} clients as the gateway")]
+    OtherFamily(IpFamily),
 }
 
 /// An interface's name, and an address of the interface.

@@ -4,7 +4,7 @@ use super::services::{join, put, service};
 use super::*;
 
 /// Takes service `shop`, which publishes these ports.
-fn publish(tables: &mut Tables, ports: &[Published]) {
+pub(super) fn publish(tables: &mut Tables, ports: &[Published]) {
     let shop = ServiceRecord { published: ports.to_vec(), ..service(2, "shop") };
     put(tables, shop, &["10.1.0.100", "fd00::100"]);
 }
@@ -94,7 +94,7 @@ fn a_port_stays_open_during_a_stall_and_a_udp_socket_afterwards() {
     assert_eq!(tables.suspended_udp_bindings(&states, &own()).len(), 2, "one for each family");
 }
 
-fn of_shop() -> ServiceMembership {
+pub(super) fn of_shop() -> ServiceMembership {
     ServiceMembership { service: id(2), weight: 1, standing: vxmesh_datapath::core::balance::BackendHealth::Ready }
 }
 

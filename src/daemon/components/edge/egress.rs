@@ -62,6 +62,7 @@ pub(super) fn open(
         hosts,
         node_ids,
         udp_sources: Arc::new(udp_sources),
+        other_family: Arc::new(state.node.tables.other_family_limits()),
     };
 
     // Store the egress configuration in the tables. The workers need a new plan only if it has changed.

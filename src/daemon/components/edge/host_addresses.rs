@@ -33,11 +33,15 @@ pub(super) struct HostAddress {
 impl HostAddress {
     /// Link-local and temporary addresses cannot: an interface also gets new ones on returning to the same network.
     fn can_replace(&self, old: &HostAddress) -> bool {
-        let is_link_local = match self.ip {
-            IpAddr::V4(ip) => ip.is_link_local(),
-            IpAddr::V6(ip) => ip.is_unicast_link_local(),
-        };
-        self.interface == old.interface && self.ip.is_ipv6() == old.ip.is_ipv6() && !is_link_local && !self.is_temporary
+        let is_alike = self.interface == old.interface && self.ip.is_ipv6() == old.ip.is_ipv6();
+        is_alike && !is_link_local(self.ip) && !self.is_temporary
+    }
+}
+
+pub(super) fn is_link_local(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
     }
 }
 

@@ -20,6 +20,7 @@ use vxmesh_datapath::core::switch::RefusedPacket;
 use vxmesh_datapath::workers::edge::EdgeLink;
 
 use self::host_tap::HostTap;
+use self::other_family::OtherFamilyPorts;
 use self::ports::{ClosedPorts, OwnAddresses, RunningEdge};
 use self::process::{EdgeBinary, EdgeProcess};
 use crate::api;
@@ -37,6 +38,7 @@ mod egress;
 mod host_addresses;
 mod host_tap;
 mod orders;
+mod other_family;
 mod port_room;
 mod port_state;
 mod ports;
@@ -108,7 +110,7 @@ impl EdgeSupervisorState {
         }
     }
 
-    fn status(&self, port_states: &[PublishedPortState]) -> EdgeStatus {
+    fn status(&self, port_states: &[PublishedPortState], other_family: OtherFamilyPorts) -> EdgeStatus {
         let running = self.running.as_ref();
         let lingering = running.iter().flat_map(|running| running.lingering.keys());
         let lingering = lingering.map(|binding| binding.at.port()).into_set();
@@ -116,6 +118,7 @@ impl EdgeSupervisorState {
 
         EdgeStatus {
             closed: ports::closed(port_states, &self.failed, &lingering, why_no_process),
+            other_family,
             old: running.map(|running| &running.program).filter(|program| !program.is_own).cloned(),
             namespace: running.map(|running| running.namespace.clone()),
         }
@@ -126,6 +129,7 @@ impl EdgeSupervisorState {
 #[derive(Debug, Default)]
 struct EdgeStatus {
     closed: ClosedPorts,
+    other_family: OtherFamilyPorts,
     /// The edge process's binary, if it is not the daemon's own.
     old: Option<EdgeBinary>,
     namespace: Option<Arc<Namespace>>,
@@ -163,12 +167,33 @@ impl EdgeSupervisor {
         let egress_problem = self.reconcile_egress_and_ports(edge, &addresses, &port_states, suspended);
         edge.addresses = addresses.ok();
 
-        let problems = edge.collect_problems(egress_problem, &port_states);
+        let other_family = self.find_other_family_ports(edge.addresses.as_ref(), &port_states);
+        let mut problems = edge.collect_problems(egress_problem, &port_states);
+        problems.extend(other_family.problems(&self.shared.lock().node.tables));
         self.shared.report_problems(ProblemSource::Edge, problems);
 
         // Keep a copy for the `status` command, so that it need not wait for the lock that this function holds.
-        let status = edge.status(&port_states);
+        let status = edge.status(&port_states, other_family);
         *locked(&self.last_status) = status;
+    }
+
+    /// Finds the ports whose containers lack a family in which this host has clients. The ports that an engine forwards
+    /// itself do not count.
+    fn find_other_family_ports(
+        &self,
+        addresses: Option<&OwnAddresses>,
+        port_states: &[PublishedPortState],
+    ) -> OtherFamilyPorts {
+        let Some(addresses) = addresses else { return OtherFamilyPorts::default() };
+        let reachable = addresses.reachable(&self.shared.lock().underlay.interface);
+        let by_engine = self.shared.published_by_engine();
+        OtherFamilyPorts::find(port_states.iter().filter(|state| !by_engine.contains(&state.owner)), &reachable)
+    }
+
+    /// The notes of `status` on clients of an address family that containers lack.
+    pub(in crate::daemon) fn other_family_notes(&self) -> Vec<String> {
+        let ports = locked(&self.last_status).other_family.clone();
+        ports.notes(&self.shared.lock().node)
     }
 
     /// Reads from the tables where each published port should be open. Also returns the *suspended* UDP ports, which

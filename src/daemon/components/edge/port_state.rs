@@ -75,6 +75,7 @@ impl EdgeSupervisor {
         // Several services or containers may publish the port. It is open if it is for any of them.
         let mut causes = Vec::new();
         for port_state in port_states {
+            report.closed_by_rules.extend(port_state.closed_by_rules.iter().map(|socket| socket.at.ip()));
             match self.open_addresses(port_state) {
                 Ok(addresses) => report.open.extend(addresses),
                 Err(cause) => causes.push(cause),

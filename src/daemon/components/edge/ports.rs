@@ -11,9 +11,10 @@ use vxmesh_controlplane::tables::{
 };
 use vxmesh_datapath::core::edge::message::EdgeOrder;
 use vxmesh_datapath::core::plan::{IngressTarget, PortId, UdpSourcePorts};
+use vxmesh_datapath::core::policy::is_public;
 use vxmesh_datapath::workers::edge::{EdgeLink, ReportedPortRoom};
 
-use super::host_addresses::{HostAddress, HostAddressAnnouncer};
+use super::host_addresses::{HostAddress, HostAddressAnnouncer, is_link_local};
 use super::orders::order;
 use super::process::EdgeBinary;
 use super::{egress, host_tap, port_room, udp_ports};
@@ -22,6 +23,7 @@ use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::state::DaemonShared;
 use crate::host::error::Error;
 use crate::host::net::netlink::{InterfaceChanges, Netlink, has_ipv6};
+use crate::host::net::underlay::HOST_TAP_NAME;
 use crate::host::process::bindings;
 use crate::host::process::liveness::ProcessLiveness;
 use crate::host::sandbox::netns::Namespace;
@@ -48,10 +50,28 @@ pub(super) struct OwnAddresses {
     pub(super) all: Vec<InterfaceAddress>,
     /// Those of interfaces that are up.
     pub(super) up: Vec<HostAddress>,
+    /// The names of the interfaces that are Linux bridges.
+    pub(super) bridges: BTreeSet<String>,
     /// Whether `vxmesh0` is as it was made.
     pub(super) is_host_tap_intact: bool,
     /// Those since the addresses were read.
     pub(super) changes: InterfaceChanges,
+}
+
+impl OwnAddresses {
+    /// Those at which other machines can call this host. A bridge with a private address is taken for that of a
+    /// container engine, unless it is the `underlay` interface.
+    pub(super) fn reachable(&self, underlay: &str) -> Vec<IpAddr> {
+        let mut reachable = Vec::new();
+        for (interface, ip) in &self.all {
+            let is_local = ip.is_loopback() || is_link_local(*ip) || interface == HOST_TAP_NAME;
+            let is_of_engine = self.bridges.contains(interface) && interface != underlay && !is_public(*ip);
+            if !is_local && !is_of_engine {
+                reachable.push(*ip);
+            }
+        }
+        reachable
+    }
 }
 
 /// Published ports that are closed on this host, by service or endpoint.
@@ -94,7 +114,11 @@ impl RunningEdge {
         suspended: Vec<(ListenSocket, IngressTarget)>,
         failed: &mut BTreeMap<ListenSocket, String>,
     ) {
+        let before: Vec<ListenSocket> = self.bindings.keys().copied().collect();
         let wanted = self.choose_ports(shared, port_states, suspended, failed);
+        let closing =
+            before.iter().filter(|socket| !wanted.contains_key(socket) || !self.bindings.contains_key(socket));
+        let closing = closing.map(|socket| socket.at.port()).into_set();
 
         // Containers' egress may be using a new UDP port as its source port. Ask the edge to free such ports.
         // `self.open` below waits for that until the deadline.
@@ -106,11 +130,13 @@ impl RunningEdge {
         // and updates the data plane.
         let mut batches = new.chunks(PUBLISHED_SOCKET_BATCH);
         loop {
+            // Close first: a socket for all addresses and one for a single address cannot have the same port.
+            self.close_all_but(&wanted);
+
             let first_new_listener = self.next;
             let batch = batches.next().unwrap_or_default();
-            let opened = self.open(shared, batch, vacate_deadline, failed);
+            let opened = self.open(shared, batch, &closing, vacate_deadline, failed);
             let has_new_udp = opened.iter().any(|port| port.binding.udp);
-            self.close_all_but(&wanted);
 
             // The data plane must know where each port leads before the edge accepts clients on it.
             self.update_dataplane(shared, tap_port, port_states, own_addresses, &wanted, first_new_listener);
@@ -262,12 +288,13 @@ impl RunningEdge {
     }
 
     /// Binds the sockets of newly published ports, and returns them for the caller to hand to the edge. A port that
-    /// cannot be bound goes into `failed`, with the reason. Until `vacated`, containers' egress may still have a UDP
-    /// port.
+    /// cannot be bound goes into `failed`, with the reason. Until `vacated`, the edge may still have a UDP port for
+    /// containers' egress, and the sockets of the ports that it is `closing`.
     fn open(
         &mut self,
         shared: &DaemonShared,
         new: &[ListenSocket],
+        closing: &BTreeSet<u16>,
         vacated: Instant,
         failed: &mut BTreeMap<ListenSocket, String>,
     ) -> Vec<BoundPublishedPort> {
@@ -279,8 +306,9 @@ impl RunningEdge {
             let names_holder = failed.range(..*binding).nth(MAX_PORT_HOLDER_LOOKUPS - 1).is_none();
             let local = local_socket(shared, *binding);
 
-            // Only the first try of a UDP port waits for egress to vacate it.
-            let bound = match binding.udp && !failed.contains_key(binding) {
+            // Only the first try waits for the edge.
+            let may_be_at_edge = binding.udp || closing.contains(&binding.at.port());
+            let bound = match may_be_at_edge && !failed.contains_key(binding) {
                 true => udp_ports::open_vacated(local, names_holder, vacated),
                 false => bindings::open(local, names_holder),
             };
@@ -359,8 +387,9 @@ pub(super) fn own_addresses(shared: &DaemonShared) -> Result<OwnAddresses, Error
         let addresses = netlink.addresses()?;
 
         let is_host_tap_intact = host_tap::is_intact(&links, &addresses);
+        let bridges = links.iter().filter(|link| link.bridge).map(|link| link.name.clone()).into_set();
         let links = links.into_iter().map(|link| (link.index, link)).into_map();
-        let mut own = OwnAddresses { all: Vec::new(), up: Vec::new(), is_host_tap_intact, changes };
+        let mut own = OwnAddresses { all: Vec::new(), up: Vec::new(), bridges, is_host_tap_intact, changes };
         for address in addresses {
             let ip = address.net.addr();
             let link = links.get(&address.index);
@@ -473,7 +502,7 @@ mod tests {
         let port_states = [(Protocol::Udp, 53), (Protocol::Udp, 54), (Protocol::Tcp, 53)].map(|(protocol, number)| {
             let (published, mode) = (Some(number), PublishMode::Ingress);
             let port = Published { protocol, published, target: 53, mode, bind: None };
-            PublishedPortState { owner, port, bindings: Err(PortClosedReason::Idle) }
+            PublishedPortState { owner, port, bindings: Err(PortClosedReason::Idle), closed_by_rules: Vec::new() }
         });
         let all = closed(&port_states, &BTreeMap::new(), &BTreeSet::new(), None);
         assert_eq!(all[&owner].len(), 3);

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::tables::{Refusal, listed};
+use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::probe::MAX_PROBES;
 use vxmesh_datapath::wire::protocol::Protocol;
 
@@ -25,6 +26,7 @@ use crate::api::{self, Explanation, StepResult};
 use crate::daemon::Control;
 use crate::daemon::shared::docker_bridge::{LEAVE_BRIDGE_BY_LABEL, bridged_endpoints};
 use crate::daemon::shared::fan_out::fan_out;
+use crate::daemon::shared::policy_view::closed_to;
 use crate::host::error::Error;
 use crate::host::inspect::probe::{Probe, ProbeOutcome};
 
@@ -506,6 +508,15 @@ fn judge_open_port(
 ) -> Option<Vec<IpAddr>> {
     let places = listed(state.open.iter().map(IpAddr::to_string));
     let addresses = called_addresses(state, wanted);
+    let closed_family = family_closed_by_rules(state, wanted).map(closed_to);
+
+    if addresses.is_empty()
+        && let Some(closed) = &closed_family
+    {
+        let problem = format!("port {port} on host {host} is {closed}: use a dual-stack network");
+        steps.add(StepKind::Port, host, StepResult::Failed, format!("{port} is {closed}"), Some(problem));
+        return None;
+    }
     if addresses.is_empty() {
         let found = format!("{port} is only open on {places}");
         let problem = format!("port {port} on host {host} is only open on {places}: publish it without an address");
@@ -513,8 +524,19 @@ fn judge_open_port(
         return None;
     }
 
-    steps.add(StepKind::Port, host, StepResult::Ok, format!("{port} is open on {places}"), None);
+    let but_closed = closed_family.map(|closed| format!(", but {closed}")).unwrap_or_default();
+    steps.add(StepKind::Port, host, StepResult::Ok, format!("{port} is open on {places}{but_closed}"), None);
     Some(addresses)
+}
+
+/// The family in which ingress rules close the port: at `wanted`, or else at any address that other hosts may call.
+fn family_closed_by_rules(state: &HostPort, wanted: Option<IpAddr>) -> Option<IpFamily> {
+    let mut addresses = match wanted {
+        Some(ip) => vec![ip],
+        None => callable_addresses(state, &state.closed_by_rules).collect(),
+    };
+    addresses.retain(|ip| is_bound_at(&state.closed_by_rules, *ip));
+    addresses.first().copied().map(IpFamily::of)
 }
 
 /// The names of the ready backends that have got no call. A container is a target once for each address family.
@@ -567,17 +589,20 @@ fn absorb(steps: &mut StepLog, mut explanation: Explanation, is_alone: bool) {
 /// The first address of each family at which a host's port is open, or `wanted` if it is open there.
 fn called_addresses(state: &HostPort, wanted: Option<IpAddr>) -> Vec<IpAddr> {
     if let Some(ip) = wanted {
-        return if is_open_at(state, ip) { vec![ip] } else { Vec::new() };
+        return if is_bound_at(&state.open, ip) { vec![ip] } else { Vec::new() };
     }
 
-    // The addresses of bridges and of vxmesh0 mean nothing to other hosts, unless the port is bound to one.
-    let on_underlay = state.addresses.iter().take(state.on_underlay);
-    let bound = state.open.iter().filter(|ip| !ip.is_unspecified());
-    let open = on_underlay.chain(bound).copied().filter(|ip| is_open_at(state, *ip));
-
+    let open = callable_addresses(state, &state.open).filter(|ip| is_bound_at(&state.open, *ip));
     let first_ipv4 = open.clone().find(IpAddr::is_ipv4);
     let first_ipv6 = open.clone().find(IpAddr::is_ipv6);
     first_ipv4.into_iter().chain(first_ipv6).collect()
+}
+
+/// The host's addresses that other hosts may know. Those of bridges and of vxmesh0 mean nothing to them, unless one of
+/// the port's `sockets` is bound to one.
+fn callable_addresses<'a>(state: &'a HostPort, sockets: &'a [IpAddr]) -> impl Iterator<Item = IpAddr> + Clone + 'a {
+    let on_underlay = state.addresses.iter().take(state.on_underlay);
+    on_underlay.chain(sockets.iter().filter(|ip| !ip.is_unspecified())).copied()
 }
 
 /// Whether Docker publishes the port for other hosts: at `wanted`, if the user has named an address.
@@ -586,10 +611,10 @@ fn is_open_in_docker(state: &HostPort, wanted: Option<IpAddr>) -> bool {
     addresses.any(|ip| is_reachable_from_outside(*ip) && wanted.is_none_or(|wanted| wanted == *ip))
 }
 
-/// Whether another host can call the port at `ip`.
-fn is_open_at(state: &HostPort, ip: IpAddr) -> bool {
+/// Whether another host's call to `ip` would arrive at one of the port's `sockets`.
+fn is_bound_at(sockets: &[IpAddr], ip: IpAddr) -> bool {
     is_reachable_from_outside(ip)
-        && state.open.iter().any(|bound| *bound == ip || bound.is_unspecified() && bound.is_ipv4() == ip.is_ipv4())
+        && sockets.iter().any(|bound| *bound == ip || bound.is_unspecified() && bound.is_ipv4() == ip.is_ipv4())
 }
 
 /// Another host's word must not lead a call to this host's loopback, or to a cloud's metadata service.

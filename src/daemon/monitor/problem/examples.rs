@@ -193,6 +193,8 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("ports_closed", "why", "it is in use by another program"),
     ("port_published_twice", "port", "8080:80/tcp"),
     ("port_published_twice", "why", "it is in use by service shop"),
+    ("port_closed_by_rules", "ports", "*:8080->80/tcp"),
+    ("port_closed_by_rules", "family", "IPv6"),
     ("host_interface_missing", "why", "cannot make vxmesh0 persistent: Operation not permitted (os error 1)"),
     ("host_routes_failed", "why", "Network is down (os error 100)"),
     ("host_route_left_out", "why", "the host already has a route to that subnet, or the subnet is public"),

@@ -13,6 +13,7 @@ pub use crate::core::conntrack::FlowKey;
 use crate::core::conntrack::{
     EvictionOrder, FlowRank, FlowSide, NAT_CLOSED_TIMEOUT, PacketCount, RoomRequest, SharedFlowKeys,
 };
+use crate::core::plan::{IngressTarget, OtherFamilyLimits};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
@@ -115,6 +116,8 @@ struct NatEntry {
     sequence: u16,
     tcp: ProxiedTcp,
     udp_client: Option<UdpClient>,
+    /// The real address of an external client whose family the container lacks.
+    other_family_client: Option<IpAddr>,
     /// Not kept for TCP.
     datagrams: PacketCount,
     last_datagram: Now,
@@ -292,6 +295,26 @@ impl NatTable {
         }
     }
 
+    /// Remembers the address of a flow's external client, if its family hides it from the container.
+    pub(crate) fn record_client(&mut self, flow: EdgeFlowId, client: IpAddr) {
+        if let Some(entry) = self.entries.get_mut(&flow)
+            && client.is_ipv4() != entry.flow_key.inside.is_ipv4()
+        {
+            entry.other_family_client = Some(client);
+        }
+    }
+
+    pub(crate) fn other_family_client(&self, flow: EdgeFlowId) -> Option<IpAddr> {
+        self.entries.get(&flow)?.other_family_client
+    }
+
+    /// The live flows of clients whom `limits` keep out.
+    pub(crate) fn flows_beyond(&self, limits: &OtherFamilyLimits) -> Vec<EdgeFlowId> {
+        self.live_flows(|NatEntry { flow_key, other_family_client, .. }| {
+            other_family_client.is_some_and(|client| !limits.admits(&IngressTarget::of_flow(flow_key), client))
+        })
+    }
+
     /// Records a datagram from the container, or one to it.
     #[inline]
     pub(crate) fn see_datagram(&mut self, flow: EdgeFlowId, is_from_container: bool, now: Now) {
@@ -402,6 +425,7 @@ impl NatTable {
             sequence: 0,
             tcp: ProxiedTcp::default(),
             udp_client: None,
+            other_family_client: None,
             datagrams: PacketCount::default(),
             last_datagram: Now::ZERO,
         };

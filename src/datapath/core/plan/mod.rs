@@ -10,6 +10,7 @@
 //! | `target` | forwarding targets: TAPs and VTEPs |
 //! | `endpoints` | the FDB and the neighbor table, which one plan shares with the next |
 //! | `published` | the published ports of a network's endpoints |
+//! | `other_family` | the clients that a published port forwards from one address family to the other |
 //! | `allowed` | addresses that containers may use besides their own |
 //! | `vip`, `backend`, `schedule` | virtual IPs, their backends, and the load balancer's lookup tables |
 //! | `deny_list` | the egress deny list |
@@ -20,6 +21,7 @@ mod backend;
 mod deny_list;
 mod endpoints;
 mod judge;
+mod other_family;
 mod policy;
 mod published;
 pub mod schedule;
@@ -39,10 +41,12 @@ use super::Now;
 use super::collections::cow_map::CowMap;
 use super::collections::map::{self, SeededMap};
 use super::collections::ranked_map::RankedMap;
+use super::conntrack::FlowKey;
 use super::hidden::HiddenHosts;
 use super::shard::ShardId;
 use super::stats::encryption::EncryptionCounters;
 use super::stats::traffic::TrafficMeter;
+use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -50,6 +54,7 @@ pub use self::allowed::{AddressHolders, AllowedAddressTable};
 pub use self::backend::{BackendHealth, HostOutage, STALL_LIMIT, Scheduler, VipBackend};
 pub use self::deny_list::EgressDenyList;
 pub use self::endpoints::{ForwardingTables, PlannedEndpoint};
+pub use self::other_family::{OtherFamilyLimits, appears_as_gateway};
 pub use self::policy::{EndpointTags, NetworkTags, PlannedPolicy};
 pub use self::published::{PortSet, PublishedPorts};
 pub use self::target::{ForwardTarget, Neighbor, PortId};
@@ -215,6 +220,11 @@ impl Plan {
         self.egress.as_ref()?.entrances.get(&listener).copied()
     }
 
+    /// Whether the ingress rules behind `target` let this host forward a client there.
+    pub(crate) fn admits_client(&self, target: &IngressTarget, client: IpAddr) -> bool {
+        self.egress.as_ref().is_none_or(|egress| egress.other_family.admits(target, client))
+    }
+
     /// The network with this VNI, if it has an endpoint here.
     pub fn network(&self, vni: Vni) -> Option<&NetworkPlan> {
         self.networks.get(&vni).map(|n| &**n)
@@ -255,6 +265,7 @@ pub struct Egress {
     pub node_ids: Vec<[u8; 32]>,
     /// The host's ports from which containers' UDP may leave.
     pub udp_sources: Arc<UdpSourcePorts>,
+    pub other_family: Arc<OtherFamilyLimits>,
 }
 
 impl Egress {
@@ -298,13 +309,20 @@ impl Egress {
 }
 
 /// Where connections to a published port are forwarded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IngressTarget {
     pub vni: Vni,
     /// A virtual IP or a container, and its port.
     pub to: SocketAddr,
     /// UDP rather than TCP.
     pub udp: bool,
+}
+
+impl IngressTarget {
+    /// Where an ingress flow leads.
+    pub(crate) fn of_flow(flow_key: &FlowKey) -> IngressTarget {
+        IngressTarget { vni: flow_key.vni, to: flow_key.inside, udp: flow_key.protocol == protocol::UDP }
+    }
 }
 
 /// A local endpoint, with the source addresses that it may use.

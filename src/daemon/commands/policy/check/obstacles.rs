@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 
 use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Tables};
+use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::hidden::is_candidate;
 use vxmesh_datapath::core::plan::EgressDenyList;
 use vxmesh_datapath::core::policy::{ANY_PUBLIC_ADDRESS, Attempt, PolicyVerdict};
 
 use super::paths::{NO_PORT, source_for};
+use crate::daemon::shared::policy_view::closed_to;
 use crate::daemon::shared::state::DaemonState;
 
 /// Explains a refused attempt that a rule for `name` would allow if the address were public.
@@ -27,6 +29,16 @@ pub(super) fn private_address_obstacle(
         "{name} resolves to {ip}, but name-based rules do not allow private addresses or the cluster's hosts: allow \
          {name}@{ip}, or allow the host's address"
     ))
+}
+
+/// Explains why a client outside is refused although the rules allow its address: the container lacks its family.
+pub(super) fn closed_family_obstacle(
+    tables: &Tables,
+    interface: &EndpointRecord,
+    attempt: &Attempt<'_>,
+) -> Option<String> {
+    let port = tables.port_closed_to_family(interface, attempt.peer, attempt.protocol, attempt.port)?;
+    Some(format!("published port {port} is {}: use a dual-stack network", closed_to(IpFamily::of(attempt.peer))))
 }
 
 /// Explains why an outgoing connection from a container's `interface` fails although the firewall rules allow it: its

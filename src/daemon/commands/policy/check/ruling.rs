@@ -9,7 +9,7 @@ use vxmesh_controlplane::tables::{EndpointRecord, Tables};
 use vxmesh_datapath::core::policy::{Action, Attempt, Direction, Peer, PolicyVerdict, Ports, RefusalCause};
 use vxmesh_datapath::wire::frame::protocol::{ICMP, TCP};
 
-use super::obstacles::{egress_obstacle, private_address_obstacle};
+use super::obstacles::{closed_family_obstacle, egress_obstacle, private_address_obstacle};
 use super::paths::{CheckedPath, NO_PORT, PathGroup, PeerPaths, endpoints_at};
 use crate::api;
 use crate::daemon::shared::state::DaemonState;
@@ -171,11 +171,20 @@ fn judge<'a>(state: &'a DaemonState, path: &CheckedPath<'a>, checked: CheckedPor
 /// What the container's own rules make of a connection, with any reason for failure that their verdict does not tell.
 fn own_ruling<'a>(state: &DaemonState, interface: &'a EndpointRecord, attempt: &Attempt<'_>) -> Ruling<'a> {
     let tables = &state.node.tables;
-    let verdict = tables.judge(interface, attempt);
+    let is_neighbor =
+        attempt.mac.is_some() || tables.network_of(interface).is_some_and(|it| it.pool_of(attempt.peer).is_some());
+    let is_outside_client = attempt.direction == Direction::Ingress && !is_neighbor;
+    let verdict = if is_outside_client {
+        tables.judge_outside_client(interface, attempt)
+    } else {
+        tables.judge(interface, attempt)
+    };
     let is_not_allowed = !verdict.passes() && verdict.refusal() == Some(RefusalCause::NotAllowed);
 
     let obstacle = if verdict.passes() && attempt.direction == Direction::Egress {
         egress_obstacle(state, interface, attempt)
+    } else if verdict.passes() && is_outside_client {
+        closed_family_obstacle(tables, interface, attempt)
     } else if is_not_allowed && let Some(domain) = attempt.names.first() {
         private_address_obstacle(tables, interface, attempt, domain)
     } else {

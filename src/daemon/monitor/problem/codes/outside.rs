@@ -43,6 +43,9 @@ problems! {
             Why "{why}";
         Host port_published_twice[port](why) => "published port {port} is closed"
             Why "{why}";
+        Host port_closed_by_rules[user](ports, family) => "{user} cannot be reached at {ports} on this host"
+            Because "only {family} leads there, and ingress rules would see all {family} clients as the gateway"
+            Do "use a dual-stack network";
         Host host_interface_missing(why) => "programs on this host cannot reach containers"
             Why "{why}";
         Host host_routes_failed(why) => "programs on this host cannot reach some containers"

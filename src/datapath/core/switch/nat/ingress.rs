@@ -10,10 +10,9 @@ use crate::core::conntrack::{FlowKey, TcpSegment};
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::flows::UdpClient;
 use crate::core::edge::message::{EdgeOrder, IngressMapping};
-use crate::core::plan::{ForwardTarget, IngressTarget, NetworkPlan, PortId};
+use crate::core::plan::{ForwardTarget, IngressTarget, NetworkPlan, PortId, appears_as_gateway};
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
-use crate::core::switch::icmp::is_link_local;
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::nat::{Side, is_partial, translate};
 use crate::wire::vnet::Offload;
@@ -22,16 +21,17 @@ use crate::wire::vxlan::Vni;
 impl Nat<'_> {
     /// Creates the ingress flow of an external client that has connected to a published port.
     pub(super) fn admit_client(&mut self, flow: EdgeFlowId, listener: u32, client: SocketAddr) {
-        let ingress = self.plan.ingress_target(listener);
+        // A socket at a private address can have public clients too, as behind a router's port forwarding.
+        let ip = client.ip().to_canonical();
+        let ingress = self.plan.ingress_target(listener).filter(|target| self.plan.admits_client(target, ip));
         let place = ingress.and_then(|to| Some((to, self.plan.network(to.vni)?)));
         let Some((IngressTarget { vni, to, udp }, network)) = place else {
             return self.outside.orders.push(EdgeOrder::End { flow });
         };
 
         // SNAT to the gateway if the container cannot reply to the client's address.
-        let ip = client.ip().to_canonical();
         let shown = match network.subnet_of(to.ip()) {
-            Some(subnet) if ip.is_loopback() || is_link_local(ip) || ip.is_ipv4() != to.is_ipv4() => subnet.gateway,
+            Some(subnet) if appears_as_gateway(ip, to.ip()) => subnet.gateway,
             _ => ip,
         };
 
@@ -40,8 +40,11 @@ impl Nat<'_> {
         let flow_key = FlowKey { vni, protocol, inside: to, outside };
         let free_key = self.free_ingress_key(flow_key);
         if !self.outside.flows.open_ingress(flow, free_key) {
-            self.outside.orders.push(EdgeOrder::End { flow });
-        } else if udp {
+            return self.outside.orders.push(EdgeOrder::End { flow });
+        }
+
+        self.outside.flows.record_client(flow, ip);
+        if udp {
             self.outside.flows.set_udp_client(flow, UdpClient { listener, reported_backend: None });
         }
     }
@@ -133,11 +136,13 @@ impl Nat<'_> {
             return false;
         }
 
-        // A client that appears as the gateway needs that of the new subnet, which a loopback address gets.
-        let client = match network.is_gateway(flow_key.outside.ip()) {
-            true => SocketAddr::from((Ipv4Addr::LOCALHOST, flow_key.outside.port())),
-            false => flow_key.outside,
+        let ip = match self.outside.flows.other_family_client(flow) {
+            Some(ip) => ip,
+            // A client that appears as the gateway needs that of the new subnet, which a loopback address gets.
+            None if network.is_gateway(flow_key.outside.ip()) => Ipv4Addr::LOCALHOST.into(),
+            None => flow_key.outside.ip(),
         };
+        let client = SocketAddr::new(ip, flow_key.outside.port());
         self.outside.flows.remove(flow);
         self.admit_client(flow, listener, client);
         self.outside.flows.ends(flow).is_some()

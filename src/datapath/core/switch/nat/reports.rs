@@ -11,7 +11,7 @@ use crate::core::edge::flows::UdpClient;
 use crate::core::edge::message::{EchoMessage, EdgeFlowOrigin, EdgeOrder, EdgeReport, EgressFailure, IngressMapping};
 use crate::core::edge::{EdgeFlowId, FIRST_INGRESS_FLOW};
 use crate::core::frames::envelope::DEFAULT_HOP_LIMIT;
-use crate::core::plan::{Egress, ForwardTarget, NetworkPlan};
+use crate::core::plan::{Egress, ForwardTarget, IngressTarget, NetworkPlan};
 use crate::core::release::Release;
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
@@ -95,8 +95,8 @@ impl Nat<'_> {
                 self.restore_egress_flow(flow, flow_key);
             }
             // A client of a published port keeps the backend that an earlier daemon has chosen for it.
-            EdgeFlowOrigin::Client { placed: Some(mapping), listener, udp, .. } => {
-                self.restore_ingress_flow(flow, listener, mapping, udp)
+            EdgeFlowOrigin::Client { placed: Some(mapping), client, listener, udp } => {
+                self.restore_ingress_flow(flow, client.ip().to_canonical(), listener, mapping, udp)
             }
             // This one has no backend yet, because it has connected while no daemon ran.
             EdgeFlowOrigin::Client { listener, client, .. } => self.admit_client(flow, listener, client),
@@ -115,13 +115,27 @@ impl Nat<'_> {
         }
     }
 
-    /// Restores the flow of an external client that was connected before this daemon started.
-    fn restore_ingress_flow(&mut self, flow: EdgeFlowId, listener: u32, at: IngressMapping, udp: bool) {
+    /// Restores the flow of an external client that was connected before this daemon started. `real_client` is
+    /// its own address.
+    fn restore_ingress_flow(
+        &mut self,
+        flow: EdgeFlowId,
+        real_client: IpAddr,
+        listener: u32,
+        at: IngressMapping,
+        udp: bool,
+    ) {
         let IngressMapping { client, service, backend } = at;
         let Some(vni) = Vni::new(service.vni) else { return };
         let protocol = if udp { protocol::UDP } else { protocol::TCP };
         let flow_key = FlowKey { vni, protocol, inside: service.at, outside: client };
+        // The rules may have changed meanwhile, or a daemon before 0.10 may have let the client in.
+        if !self.plan.admits_client(&IngressTarget::of_flow(&flow_key), real_client) {
+            return self.outside.orders.push(EdgeOrder::End { flow });
+        }
+
         self.outside.flows.restore(flow, flow_key, self.now);
+        self.outside.flows.record_client(flow, real_client);
         if udp {
             let client = UdpClient { listener, reported_backend: Some(backend) };
             self.outside.flows.set_udp_client(flow, client);

@@ -15,7 +15,7 @@ use crate::core::edge::handshakes::IngressHandshakes;
 use crate::core::edge::message::{EdgeOrder, EdgeQuotaReached};
 use crate::core::edge::return_paths::ReturnPaths;
 use crate::core::edge::server_name::ServerNameCheck;
-use crate::core::plan::{Egress, Plan, PortId, UdpSourcePorts};
+use crate::core::plan::{Egress, OtherFamilyLimits, Plan, PortId, UdpSourcePorts};
 use crate::core::switch::overlay::OverlayState;
 use crate::wire::frame::View;
 use crate::wire::vxlan::Vni;
@@ -60,6 +60,8 @@ pub struct NatState {
     pub(super) nodes: Vec<([u8; 32], IpAddr)>,
     /// As in the last plan that had egress.
     udp_sources: Arc<UdpSourcePorts>,
+    /// Likewise.
+    other_family: Arc<OtherFamilyLimits>,
     host_policies: HostPolicies,
 }
 
@@ -92,6 +94,7 @@ impl NatState {
             host: None,
             nodes: Vec::new(),
             udp_sources: Arc::default(),
+            other_family: Arc::default(),
             host_policies: HostPolicies::default(),
         }
     }
@@ -115,6 +118,13 @@ impl NatState {
             if before != *udp_sources {
                 self.orders.extend(move_to_published(plan, &self.flows, &before, udp_sources));
             }
+        }
+
+        // A container's firewall cannot end the flows of a family that its rules close: it sees only the gateway.
+        if let Some(Egress { other_family, .. }) = plan.exit()
+            && std::mem::replace(&mut self.other_family, other_family.clone()) != *other_family
+        {
+            self.end_flows(self.flows.flows_beyond(other_family), now);
         }
 
         // End the flows to ports of the host that the new rules close.

@@ -34,6 +34,7 @@ fn exit() -> Option<Arc<Egress>> {
         hosts,
         node_ids: vec![[2; 32], [3; 32]],
         udp_sources: Arc::default(),
+        other_family: Arc::default(),
     }))
 }
 

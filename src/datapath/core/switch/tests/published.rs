@@ -16,6 +16,7 @@ use crate::wire::testing::{Packet, Sum, flag};
 mod backends;
 mod member_clients;
 mod moved_hosts;
+mod other_family;
 mod restarts;
 mod shared_ports;
 mod udp_sources;
@@ -65,6 +66,7 @@ fn publishing(backend: Host, protocol: u8) -> NetworkPlanSpec {
         hosts: vec![own_vtep(), member(), member2()],
         node_ids: vec![[1; 32], [2; 32], [3; 32]],
         udp_sources: Arc::default(),
+        other_family: Arc::default(),
     };
     let ports = Arc::new([(protocol, 80)].into());
     let published = [(backend.v4, ports)].into_iter().collect();

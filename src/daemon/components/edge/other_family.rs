@@ -1,0 +1,126 @@
+//! What `status` says about the clients of published ports whose containers lack the client's address family.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::node::NodeState;
+use vxmesh_controlplane::tables::{Id, ListenSocket, PortRange, Published, PublishedPortState, Tables, listed};
+use vxmesh_datapath::core::family::IpFamily;
+use vxmesh_datapath::core::policy::is_public;
+use vxmesh_datapath::core::release::Release;
+
+use crate::daemon::monitor::problem::{ActiveProblem, codes};
+use crate::daemon::shared::policy_view::closed_to;
+
+/// The services and containers concerned, by the family that they lack.
+type OwnersByFamily = BTreeMap<IpFamily, BTreeSet<Id>>;
+
+/// The published ports of this host, sorted by what becomes of the clients of a family that their containers lack.
+#[derive(Clone, Debug, Default)]
+pub(super) struct OtherFamilyPorts {
+    /// Clients on the internet appear as the gateway.
+    hiding_clients: OwnersByFamily,
+    /// Rules have closed the family, and clients can use the other.
+    half_closed: OwnersByFamily,
+    /// Rules have closed the only family by which clients can reach the port here.
+    closed: BTreeMap<(IpFamily, Id), Vec<Published>>,
+}
+
+impl OtherFamilyPorts {
+    /// `reachable` are the addresses at which other machines can call this host.
+    pub(super) fn find<'a>(
+        port_states: impl Iterator<Item = &'a PublishedPortState>,
+        reachable: &[IpAddr],
+    ) -> OtherFamilyPorts {
+        // A socket for all addresses has no clients on a host without an address of its family.
+        let families = reachable.iter().copied().map(IpFamily::of).into_set();
+        let public_families = reachable.iter().copied().filter(|ip| is_public(*ip)).map(IpFamily::of).into_set();
+        let has_clients = |socket: &ListenSocket| match socket.at.ip() {
+            ip if ip.is_unspecified() => families.contains(&socket.family()),
+            ip => !ip.is_loopback(),
+        };
+        let has_public_clients = |socket: &ListenSocket| match socket.at.ip() {
+            ip if ip.is_unspecified() => public_families.contains(&socket.family()),
+            ip => is_public(ip),
+        };
+
+        let mut ports = OtherFamilyPorts::default();
+        for state in port_states {
+            let mut is_open = false;
+            for (socket, target) in state.bindings.iter().flatten() {
+                is_open |= has_clients(socket);
+                if socket.family() != IpFamily::of(target.to.ip()) && has_public_clients(socket) {
+                    ports.hiding_clients.entry(socket.family()).or_default().insert(state.owner);
+                }
+            }
+
+            let Some(closed) = state.closed_by_rules.iter().find(|socket| has_clients(socket)) else { continue };
+            if is_open {
+                ports.half_closed.entry(closed.family()).or_default().insert(state.owner);
+            } else {
+                ports.closed.entry((closed.family(), state.owner)).or_default().push(state.port.clone());
+            }
+        }
+        ports
+    }
+
+    pub(super) fn problems(&self, tables: &Tables) -> Vec<ActiveProblem> {
+        let mut problems = Vec::new();
+        for ((family, owner), ports) in &self.closed {
+            let Some(user) = tables.publisher_name(owner) else { continue };
+            let ports = listed(PortRange::join(ports.iter().cloned()).iter().map(PortRange::to_string));
+            problems.push(codes::port_closed_by_rules(user, ports, family));
+        }
+        problems
+    }
+
+    pub(super) fn notes(&self, node: &NodeState) -> Vec<String> {
+        let mut notes = Vec::new();
+        for (family, owners) in &self.half_closed {
+            notes.push(format!(
+                "the published ports of {} are {}: to admit them, use a dual-stack network",
+                names_of(&node.tables, owners),
+                closed_to(*family)
+            ));
+        }
+
+        for (family, owners) in &self.hiding_clients {
+            let any_address = if *family == IpFamily::V6 { "0.0.0.0" } else { "[::]" };
+            notes.push(format!(
+                "{family} clients of {} all appear as the network's gateway, whose private address a server may trust: \
+                 publish {any_address}:PORT, or use a dual-stack network",
+                names_of(&node.tables, owners)
+            ));
+        }
+
+        notes.extend(note_on_old_members(node));
+        notes
+    }
+}
+
+/// Names the members that still listen in a family which rules close. That is no problem of this host, and whether
+/// those members have such clients is unknown here. A rolling upgrade that stops at a problem would keep them open.
+fn note_on_old_members(node: &NodeState) -> Option<String> {
+    let old_members = node.members_before(Release::WITH_CLOSED_FAMILIES);
+    if old_members.is_empty() {
+        return None;
+    }
+
+    let closed = node.tables.closed_families();
+    let families = closed.iter().map(|(family, _)| family.to_string()).into_set();
+    let owners = closed.iter().map(|(_, owner)| *owner).into_set();
+    (!closed.is_empty()).then(|| {
+        format!(
+            "on {}, {} clients of published ports can get past the ingress rules of {}: upgrade to vxmesh {} there",
+            listed(old_members),
+            Vec::from_iter(families).join(" and "),
+            names_of(&node.tables, &owners),
+            Release::WITH_CLOSED_FAMILIES
+        )
+    })
+}
+
+fn names_of(tables: &Tables, owners: &BTreeSet<Id>) -> String {
+    listed(owners.iter().filter_map(|owner| tables.publisher_name(owner)))
+}
