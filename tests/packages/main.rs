@@ -112,8 +112,8 @@ fn upgrade(machine: &mut Machine, from: &str, to: &str) {
 }
 
 #[test]
-fn the_package_of_0_8_is_upgraded_and_downgraded_under_connections() {
-    upgrade_released("0.8");
+fn the_package_of_0_9_is_upgraded_and_downgraded_under_connections() {
+    upgrade_released("0.9");
 }
 
 fn upgrade_released(version: &str) {
@@ -287,5 +287,11 @@ mod long {
     #[ignore = "tests/long runs it"]
     fn the_package_of_0_7_is_upgraded_and_downgraded_under_connections() {
         upgrade_released("0.7");
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_package_of_0_8_is_upgraded_and_downgraded_under_connections() {
+        upgrade_released("0.8");
     }
 }

@@ -13,7 +13,10 @@ use support::lab::{wait_members, wait_network};
 use support::pages::{Call, Page};
 use support::{root, wait_until};
 
-for_releases!(direct_clients_on_an_older_host_are_drained: with_0_6 = "0.6", with_0_7 = "0.7"; with_0_8 = "0.8");
+for_releases!(
+    direct_clients_on_an_older_host_are_drained:
+    with_0_6 = "0.6", with_0_7 = "0.7", with_0_8 = "0.8"; with_0_9 = "0.9"
+);
 
 fn direct_clients_on_an_older_host_are_drained(version: &str) {
     need!(root());

@@ -13,7 +13,7 @@
 #![allow(clippy::all, reason = "it is generated, and frozen")]
 
 // A new release needs a function below.
-const _: () = assert!(crate::RELEASED.len() == 8);
+const _: () = assert!(crate::RELEASED.len() == 9);
 
 fn any<T>() -> T {
     unreachable!()
@@ -49,4 +49,8 @@ async fn written_against_0_7() {
 
 async fn written_against_0_8() {
     include!("0.8/library")
+}
+
+async fn written_against_0_9() {
+    include!("0.9/library")
 }

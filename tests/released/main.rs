@@ -57,7 +57,7 @@ use support::host::Host;
 support::ignore_without_root!();
 
 /// All released versions, each a directory beside this file.
-const RELEASED: &[&str] = &["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"];
+const RELEASED: &[&str] = &["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9"];
 
 /// Returns today's version without its last number.
 fn release() -> &'static str {
@@ -90,10 +90,10 @@ use released;
 macro_rules! for_each_release {
     ($($test:ident),+ $(,)?) => {
         // A new release needs a test below.
-        const _: () = assert!($crate::RELEASED.len() == 8);
+        const _: () = assert!($crate::RELEASED.len() == 9);
         $($crate::for_releases!(
             $test: with_0_1 = "0.1", with_0_2 = "0.2", with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5",
-            with_0_6 = "0.6", with_0_7 = "0.7"; with_0_8 = "0.8"
+            with_0_6 = "0.6", with_0_7 = "0.7", with_0_8 = "0.8"; with_0_9 = "0.9"
         );)+
     };
 }

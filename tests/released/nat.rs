@@ -14,11 +14,13 @@ for_each_release!(forwarded_ports_work_and_a_missing_option_is_named);
 for_releases!(hidden_hosts_and_releases_exclude_each_other: with_0_1 = "0.1", with_0_2 = "0.2");
 for_releases!(
     hidden_hosts_of_both_versions_reach_each_other:
-    with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5", with_0_6 = "0.6", with_0_7 = "0.7"; with_0_8 = "0.8"
+    with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5", with_0_6 = "0.6", with_0_7 = "0.7", with_0_8 = "0.8";
+    with_0_9 = "0.9"
 );
 for_releases!(
     an_announced_move_is_no_problem_for_a_released_server:
-    with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5", with_0_6 = "0.6", with_0_7 = "0.7"; with_0_8 = "0.8"
+    with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5", with_0_6 = "0.6", with_0_7 = "0.7", with_0_8 = "0.8";
+    with_0_9 = "0.9"
 );
 
 fn an_announced_move_is_no_problem_for_a_released_server(version: &str) {

@@ -33,7 +33,7 @@ const AWAY: (&str, &str) = ("away", "10.72.0.99");
 const ABSENT_HOSTS: [&str; 2] = ["h2", "h3"];
 /// The releases whose states have what was new in them, and tests of their own. The others are as
 /// `tests/released/record` leaves them.
-const WITH_OWN_TESTS: [&str; 6] = ["0.3", "0.4", "0.5", "0.6", "0.7", "0.8"];
+const WITH_OWN_TESTS: [&str; 7] = ["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9"];
 type Records<'a> = TableDefinition<'a, &'static str, &'static [u8]>;
 
 /// The unpacked files of a recorded host.
@@ -73,6 +73,7 @@ impl Files {
             }
             "0.5" => vec![files("h1", "data", Some("expected")), files("h3", "backup", None)],
             "0.6" | "0.7" | "0.8" => vec![files("h2", "data", Some("expected"))],
+            "0.9" => vec![files("h1", "data", Some("expected"))],
             _ => vec![files("north", "north/data", Some("north")), files("south", "south/data", Some("south"))],
         }
     }
@@ -117,14 +118,17 @@ impl Files {
         let networks = self.list("inspect");
         let ids: Vec<&str> = networks.as_array().unwrap().iter().map(|it| it["Id"].as_str().unwrap()).collect();
         let inspect_networks = format!("network inspect {}", ids.join(" "));
-        let lists = [
+        let mut lists = vec![
             ("inspect", inspect_networks.as_str()),
             ("endpoint", inspect_endpoints.as_str()),
-            ("service", "service ls"),
             ("node", "node ls"),
             ("policy", "policy ls"),
             ("cluster", "cluster inspect"),
         ];
+        // The state of 0.9 has no services.
+        if self.printed.as_ref().unwrap().join("service.json").exists() {
+            lists.push(("service", "service ls"));
+        }
         // Peers, backends and paths follow the absent hosts' state, and a hidden host's control port is new at each
         // start.
         let ignored = [LIVE, &["Containers", "Peers", "backends", "path", "control"]].concat();

@@ -195,6 +195,12 @@ mod long {
         upgrade_and_downgrade_under_load("0.8");
     }
 
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn no_lookup_and_no_connection_fails_over_an_upgrade_from_0_9_and_back_under_load() {
+        upgrade_and_downgrade_under_load("0.9");
+    }
+
     fn upgrade_and_downgrade_under_load(version: &str) {
         let released = released!(version);
         let mut lab = RestartLab::start(&released, "", &[3, 1]);

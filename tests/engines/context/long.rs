@@ -120,3 +120,9 @@ fn streams_and_a_mounted_socket_outlive_the_upgrade_from_0_6_and_the_way_back() 
 fn streams_and_a_mounted_socket_outlive_the_upgrade_from_0_7_and_the_way_back() {
     upgrade_and_downgrade_under_streams("0.7");
 }
+
+#[test]
+#[ignore = "tests/long runs it"]
+fn streams_and_a_mounted_socket_outlive_the_upgrade_from_0_8_and_the_way_back() {
+    upgrade_and_downgrade_under_streams("0.8");
+}

@@ -76,8 +76,8 @@ fn exec_outlives_the_daemon_in_a_confined_process() {
 }
 
 #[test]
-fn streams_and_a_mounted_socket_outlive_the_upgrade_from_0_8_and_the_way_back() {
-    upgrade_and_downgrade_under_streams("0.8");
+fn streams_and_a_mounted_socket_outlive_the_upgrade_from_0_9_and_the_way_back() {
+    upgrade_and_downgrade_under_streams("0.9");
 }
 
 fn upgrade_and_downgrade_under_streams(version: &str) {
