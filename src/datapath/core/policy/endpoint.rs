@@ -9,7 +9,7 @@ use super::matches::RuleMatches;
 use super::rule::{Direction, RuleId};
 use super::rule_set::{AddressScope, Clause, RuleIndex, RuleKinds, RuleSet};
 use super::tag::PeerTag;
-use super::target::{Ports, is_public};
+use super::target::{Ports, behind_nat64, is_public};
 use super::verdict::{Attempt, PolicyVerdict, RefusalCause};
 use crate::wire::frame::protocol::{ICMP, ICMPV6, TCP, UDP};
 use crate::wire::mac::Mac;
@@ -348,6 +348,16 @@ fn match_addresses(
     // A misaddressed frame goes to an endpoint that does not have its IP address, so no address rule fits.
     if place != PeerPlace::Misaddressed {
         for clause in index.of_address(attempt.peer) {
+            match_clause(clause, attempt, scope, matches);
+        }
+    }
+
+    // With DNS64, an ordinary client tries the translated address of a denied server too. An `allow` stays as narrow as
+    // it was written, since nothing here shows that a translator has the prefix.
+    if attempt.direction == Direction::Egress
+        && let Some(server) = behind_nat64(attempt.peer)
+    {
+        for clause in index.of_address(server).filter(|clause| clause.action == Action::Deny) {
             match_clause(clause, attempt, scope, matches);
         }
     }

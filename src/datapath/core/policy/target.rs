@@ -102,13 +102,22 @@ pub fn is_public(ip: IpAddr) -> bool {
             !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_shared || is_special)
         }
         IpAddr::V6(ip) => match ip.segments() {
-            // NAT64 (RFC 6052) and 6to4 (RFC 3056) lead to the IPv4 address that they contain.
-            [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => {
-                is_public(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)).into())
-            }
-            [first, ..] => first & 0xe000 == 0x2000,
+            // 6to4 (RFC 3056) and NAT64 lead to the IPv4 address that they contain.
+            [0x2002, high, low, ..] => is_public(ipv4_of(high, low)),
+            [first, ..] => behind_nat64(ip.into()).map_or(first & 0xe000 == 0x2000, is_public),
         },
     }
+}
+
+/// The IPv4 address to which NAT64 translates `ip`, if that is in the well-known prefix 64:ff9b::/96 (RFC 6052).
+pub(super) fn behind_nat64(ip: IpAddr) -> Option<IpAddr> {
+    let IpAddr::V6(ip) = ip else { return None };
+    let [0x64, 0xff9b, 0, 0, 0, 0, high, low] = ip.segments() else { return None };
+    Some(ipv4_of(high, low))
+}
+
+fn ipv4_of(high: u16, low: u16) -> IpAddr {
+    Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)).into()
 }
 
 impl fmt::Display for Peer {

@@ -203,6 +203,26 @@ fn private_is_the_lan_and_not_the_own_network() {
 }
 
 #[test]
+fn a_deny_of_an_ipv4_subnet_covers_its_nat64_addresses() {
+    let translated = ("64:ff9b::203.0.113.66", TCP, 80);
+    let policy = EndpointPolicy::of(&["deny 203.0.113.0/24:80", "deny 198.51.100.7 dry-run"]);
+    assert_eq!(judge(&policy, translated, &[]), judge(&policy, ("203.0.113.66", TCP, 80), &[]));
+    assert!(!judge(&policy, translated, &[]).passes());
+    assert!(matches!(judge(&policy, ("64:ff9b::198.51.100.7", UDP, 80), &[]), PolicyVerdict::WouldRefuse(_)));
+    for to in [("64:ff9b::203.0.113.66", TCP, 81), ("64:ff9b::203.0.114.66", TCP, 80), ("2001:db8::cb00:7142", TCP, 80)]
+    {
+        assert_eq!(judge(&policy, to, &[]), PolicyVerdict::Allow(None), "{to:?}");
+    }
+
+    let by_name = EndpointPolicy::of(&["allow old.example", "deny 203.0.113.66"]);
+    assert!(!judge(&by_name, translated, &["old.example"]).passes(), "deny beats allow");
+    assert!(
+        !judge(&EndpointPolicy::of(&["allow 203.0.113.0/24"]), translated, &[]).passes(),
+        "an allow is not widened"
+    );
+}
+
+#[test]
 fn a_container_that_is_denied_everything_sends_no_queries_outside() {
     assert!(!EndpointPolicy::of(&["deny any", "allow a.org"]).judge_query("a.org").passes());
     assert!(matches!(EndpointPolicy::of(&["deny any dry-run"]).judge_query("a.org"), PolicyVerdict::WouldRefuse(_)));
