@@ -82,6 +82,12 @@ impl KernelLink {
     pub fn is_ours(&self) -> bool {
         self.alias.as_deref() == Some(VXMESH_IFALIAS)
     }
+
+    /// Whether the interface forwards IPv6, or that cannot be read. Call this in the interface's namespace.
+    pub(crate) fn may_forward_ipv6(&self) -> bool {
+        let setting = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{}/forwarding", self.name));
+        !setting.is_ok_and(|setting| setting.trim() == "0")
+    }
 }
 
 /// An address of this namespace.
@@ -101,6 +107,12 @@ impl KernelAddress {
     /// Whether it is an IPv6 privacy address (RFC 8981).
     pub(crate) fn is_temporary(&self) -> bool {
         self.net.addr().is_ipv6() && self.flags.contains(AddressHeaderFlags::Secondary)
+    }
+
+    /// The Subnet-Router anycast address (RFC 4291, section 2.6.1), at which Linux also answers while the interface
+    /// forwards IPv6. A /127 has none (RFC 6164).
+    pub(crate) fn subnet_anycast(&self) -> Option<IpAddr> {
+        (self.net.addr().is_ipv6() && self.net.prefix_len() < 127).then(|| self.net.network())
     }
 }
 

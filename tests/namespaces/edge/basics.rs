@@ -263,11 +263,19 @@ fn closed_places_stay_closed() {
     }
     assert!(host.drops("egress") >= before + 8);
 
+    // The subnet's first address is another machine's, until the host forwards and has it as an anycast address.
+    let anycast = SocketAddr::new(v6(0), PORT);
+    lab.outside.address(&format!("{}/64", anycast.ip()), UNDERLAY);
+    let _outside = AddressMirror::start(&lab.outside);
+    see(&container, anycast).unwrap();
+    host.ns.enter(|| std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").unwrap());
+    let is_prohibited = || see_udp(&container, anycast).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied);
+    wait_until("the host's anycast address is blocked", is_prohibited);
+
     host.ok("network create quiet --subnet 10.2.0.0/24 --internal");
     let shut = Netns::new("shut");
     host.attach("quiet", &shut, "");
     shut.ip("route replace default via 10.2.0.1");
-    let _outside = AddressMirror::start(&lab.outside);
     assert!(see(&shut, SocketAddr::new(Fabric::vtep(OUTSIDE), PORT)).is_err());
 }
 

@@ -43,11 +43,13 @@ pub(super) fn open(
     udp_sources: UdpSourcePorts,
     port_states: &[PublishedPortState],
     own_addresses: &[InterfaceAddress],
+    own_anycast: &BTreeSet<IpAddr>,
 ) {
     let mut state = shared.lock();
     // Build the table for hairpin NAT: where a container's connection to a host's published port leads.
     let bindings = state.node.tables.called(port_states, own_addresses);
-    let rules = deny_list(shared, &state, own_addresses.iter().map(|(_, ip)| *ip).collect());
+    let own = own_addresses.iter().map(|(_, ip)| ip).chain(own_anycast);
+    let rules = deny_list(shared, &state, own.copied().collect());
     let replica = state.node.machine.replica();
     let nodes = replica.members().filter_map(|id| Some((id.0, replica.node(&id)?.vtep)));
     let (node_ids, hosts) = nodes.unzip();

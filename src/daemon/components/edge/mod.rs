@@ -226,7 +226,7 @@ impl EdgeSupervisor {
         match addresses {
             Ok(own) => {
                 let tap_port = self.reconcile_host_tap(&mut edge.host_tap, own);
-                running.reconcile_ports(&self.shared, tap_port, port_states, &own.all, suspended, &mut edge.failed);
+                running.reconcile_ports(&self.shared, tap_port, port_states, own, suspended, &mut edge.failed);
                 None
             }
             // The egress deny list needs the host's addresses, so egress is closed without them.

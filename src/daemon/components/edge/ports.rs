@@ -22,7 +22,7 @@ use crate::api::ClosedPort;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::state::DaemonShared;
 use crate::host::error::Error;
-use crate::host::net::netlink::{InterfaceChanges, Netlink, has_ipv6};
+use crate::host::net::netlink::{InterfaceChanges, KernelLink, Netlink, has_ipv6};
 use crate::host::net::underlay::HOST_TAP_NAME;
 use crate::host::process::bindings;
 use crate::host::process::liveness::ProcessLiveness;
@@ -52,6 +52,8 @@ pub(super) struct OwnAddresses {
     pub(super) up: Vec<HostAddress>,
     /// The names of the interfaces that are Linux bridges.
     pub(super) bridges: BTreeSet<String>,
+    /// The anycast addresses of its subnets, at which a host that forwards IPv6 answers too. No port is bound to them.
+    pub(super) anycast: BTreeSet<IpAddr>,
     /// Whether `vxmesh0` is as it was made.
     pub(super) is_host_tap_intact: bool,
     /// Those since the addresses were read.
@@ -110,7 +112,7 @@ impl RunningEdge {
         shared: &DaemonShared,
         tap_port: Option<PortId>,
         port_states: &[PublishedPortState],
-        own_addresses: &[InterfaceAddress],
+        own_addresses: &OwnAddresses,
         suspended: Vec<(ListenSocket, IngressTarget)>,
         failed: &mut BTreeMap<ListenSocket, String>,
     ) {
@@ -179,13 +181,14 @@ impl RunningEdge {
         shared: &DaemonShared,
         tap_port: Option<PortId>,
         port_states: &[PublishedPortState],
-        own_addresses: &[InterfaceAddress],
+        own_addresses: &OwnAddresses,
         wanted: &BTreeMap<ListenSocket, IngressTarget>,
         first_new_listener: u32,
     ) {
         let targets = self.bindings.iter().filter_map(|(at, listener)| Some((*listener, *wanted.get(at)?)));
         let udp_sources = self.udp_sources(shared, port_states, wanted, first_new_listener);
-        egress::open(shared, tap_port, targets.into_map(), udp_sources, port_states, own_addresses);
+        let OwnAddresses { all, anycast, .. } = own_addresses;
+        egress::open(shared, tap_port, targets.into_map(), udp_sources, port_states, all, anycast);
 
         // The data plane is connected to a new edge process only now that it knows the ports.
         if let Some(link) = self.link.take() {
@@ -389,13 +392,21 @@ pub(super) fn own_addresses(shared: &DaemonShared) -> Result<OwnAddresses, Error
         let is_host_tap_intact = host_tap::is_intact(&links, &addresses);
         let bridges = links.iter().filter(|link| link.bridge).map(|link| link.name.clone()).into_set();
         let links = links.into_iter().map(|link| (link.index, link)).into_map();
-        let mut own = OwnAddresses { all: Vec::new(), up: Vec::new(), bridges, is_host_tap_intact, changes };
+        let anycast = BTreeSet::new();
+        let mut own = OwnAddresses { all: Vec::new(), up: Vec::new(), bridges, anycast, is_host_tap_intact, changes };
         for address in addresses {
             let ip = address.net.addr();
             let link = links.get(&address.index);
             own.all.push((link.map(|link| link.name.clone()).unwrap_or_default(), ip));
             if let Some(link) = link.filter(|link| link.up) {
                 own.up.push(HostAddress { ip, interface: link.name.clone(), is_temporary: address.is_temporary() });
+            }
+
+            // Link-local addresses are blocked anyway, and each of a host's many veths has one.
+            if let Some(anycast) = address.subnet_anycast().filter(|_| address.global)
+                && link.is_none_or(KernelLink::may_forward_ipv6)
+            {
+                own.anycast.insert(anycast);
             }
         }
 

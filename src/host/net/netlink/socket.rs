@@ -87,9 +87,10 @@ pub(super) fn messages<M: NetlinkDeserializable>(mut datagram: &[u8]) -> impl It
 pub(crate) struct InterfaceChanges(Option<Socket>);
 
 impl InterfaceChanges {
-    /// Subscribes to the links and addresses of the calling thread's namespace.
+    /// Subscribes to the links, addresses and IPv6 forwarding settings of the calling thread's namespace.
     pub(crate) fn subscribe() -> InterfaceChanges {
-        InterfaceChanges(subscribe(libc::RTMGRP_LINK | KernelEvents::ADDRESSES).ok())
+        let ipv6_settings = 1 << (libc::RTNLGRP_IPV6_NETCONF - 1);
+        InterfaceChanges(subscribe(libc::RTMGRP_LINK | KernelEvents::ADDRESSES | ipv6_settings).ok())
     }
 
     /// Also true if the kernel has refused the subscription. Does not block.
