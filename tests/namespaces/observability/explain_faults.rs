@@ -12,8 +12,8 @@ use vxmesh::api::{Explanation, StepResult};
 use super::explain::{WebAndDb, check, explain};
 use super::{at, named};
 use support::fabric::Fabric;
-use support::host::Host;
-use support::lab::one_host;
+use support::host::{AUTOMATIC, Host};
+use support::lab::{UNDERLAY, one_host, wait_network};
 use support::netns::Netns;
 use support::{SHORT_WAIT, root, tool, wait_until};
 
@@ -259,6 +259,39 @@ fn a_host_that_is_alone_does_not_vouch_for_its_firewall() {
     let told = outside();
     let results: Vec<StepResult> = rows(&told, "connect").into_iter().map(|(_, result)| result).collect();
     assert_eq!((&results[..], &told.problem), (&[StepResult::Ok, StepResult::Untried][..], &None), "{told:#?}");
+}
+
+#[test]
+fn a_caller_behind_ipv4_nat_does_not_blame_a_port_that_it_also_reaches_by_ipv6() {
+    need!(root().and(tool("nft")));
+    let fabric = Fabric::new();
+    let hosts =
+        [(1, Fabric::vtep(1), &[][..]), (2, AUTOMATIC, &["--behind-nat"][..])].map(|(number, vtep, options)| {
+            let ns = fabric.plug(number);
+            ns.address(&format!("2001:db8::{number}/64"), UNDERLAY);
+            ns.ip(&format!("route add default via {}", Fabric::vtep(99)));
+            Host::start(ns, vtep, options)
+        });
+    let home = &hosts[1];
+    home.ns.run(
+        "nft add table ip home ; add chain ip home out { type nat hook postrouting priority 100 ; } ; \
+         add rule ip home out tcp dport 8080 masquerade to :2000-2999",
+    );
+    home.join(&hosts[0]);
+    hosts[0].ok("network create red --subnet 10.1.0.0/24 --subnet fd01::/64");
+    wait_network("red", &hosts.each_ref());
+    let site = named(&hosts, 1, "red", "site", "--publish 8080:80");
+    let _server = listen(&site, 80);
+
+    let mut told = None;
+    wait_until("the IPv6 call arrives", || {
+        let told = told.insert(explain(home, "--from-outside :8080"));
+        told.steps.iter().any(|row| row.found.starts_with("[2001:db8::1]:8080 forwards to site"))
+    });
+
+    let told = told.unwrap();
+    assert_eq!(told.problem, None, "{told:#?}");
+    assert!(told.steps.iter().any(|row| row.found.contains("NAT rewrites the source address")), "{told:#?}");
 }
 
 #[test]

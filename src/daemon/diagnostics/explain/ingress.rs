@@ -403,10 +403,14 @@ impl IngressTrace<'_> {
         let mut survey = Survey::run(self.control, None, plan).await;
 
         // A call is recognized at a TAP by its source address and port. If NAT rewrites those, a backend that seems to
-        // have got no call may have got one, so mark its observation as unknown.
+        // have got no call may have got one, so mark its observation as unknown. Each address family counts by itself:
+        // a home has NAT for IPv4, and usually none for IPv6.
         if options.behind_nat || options.public_address().is_some() {
-            for target in survey.targets.iter_mut().filter(|target| target.has_seen_no_call()) {
-                target.seen = Err(format!("NAT rewrites the source address of connections from host {}", options.name));
+            let why = format!("NAT rewrites the source address of connections from host {}", options.name);
+            for index in 0..survey.targets.len() {
+                if survey.has_missed_its_calls(index) {
+                    survey.targets[index].seen = Err(why.clone());
+                }
             }
         }
 

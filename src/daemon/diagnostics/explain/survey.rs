@@ -222,6 +222,13 @@ impl Survey {
         &self.targets[call.plan.targets.clone()]
     }
 
+    /// Whether the target at this index was watched, and has seen none of the calls that it may get. Its TAP also sees
+    /// those of the other address family, for which the container is a second target.
+    pub(super) fn has_missed_its_calls(&self, index: usize) -> bool {
+        let mut calls = self.calls.iter().filter(|call| call.plan.targets.contains(&index));
+        self.targets[index].seen.as_ref().is_ok_and(|seen| !calls.any(|call| seen.contains_key(&call.index)))
+    }
+
     /// Whether a server has answered. A published TCP port accepts before any container is asked.
     pub(super) fn is_answered(&self, call: &ObservedCall) -> bool {
         match (&call.plan.path, self.protocol) {
