@@ -8,6 +8,7 @@
 //! | `policy_view` | rules as the API, the event log and `status` show them |
 //! | `docker_bridge` | the containers whose outside traffic bypasses vxmesh |
 //! | `link_local` | the containers that lack a link-local address |
+//! | `routes_out` | the address families in which this host reaches the internet |
 
 pub(super) mod change;
 pub(super) mod docker_bridge;
@@ -15,5 +16,6 @@ pub(super) mod fan_out;
 mod link_local;
 pub(super) mod peer_query;
 pub(super) mod policy_view;
+pub(super) mod routes_out;
 pub(super) mod rpc;
 pub mod state;

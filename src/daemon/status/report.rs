@@ -33,6 +33,7 @@ impl Control {
                 .into_iter()
                 .chain(self.queueing_note())
                 .chain(self.held_back(&|_| true))
+                .chain(self.missing_ipv4_note())
                 .chain(self.cpu_shortage.note())
                 .chain(self.lost_bridge_notes())
                 .chain(self.edge.other_family_notes())

@@ -262,6 +262,31 @@ fn a_host_that_is_alone_does_not_vouch_for_its_firewall() {
 }
 
 #[test]
+fn a_host_without_an_ipv4_route_out_says_that_its_ipv4_networks_have_no_egress() {
+    need!(root());
+    let hosts = [one_host()];
+    let [host] = &hosts;
+    let networks = [("red", ""), ("both", "--ipv6"), ("inner", "--internal")];
+    let _containers = networks.map(|(network, options)| {
+        host.ok(&format!("network create {network} {options}"));
+        named(&hosts, 0, network, &format!("on-{network}"), "")
+    });
+    let note = || host.ok("status").lines().find(|line| line.contains("no IPv4 route out")).map(str::to_owned);
+    let says = |words: &str| explain(host, "on-red 203.0.113.7:80").problem.is_some_and(|it| it.contains(words));
+
+    wait_until("the route is missed", || says("IPv4 networks have no egress there: give the host a default route"));
+    assert_eq!(note(), None, "the host itself reaches nothing");
+
+    host.ns.address("2001:db8::1/64", UNDERLAY);
+    host.ns.ip("route add default via 2001:db8::99");
+    assert!(says("IPv4 networks have no egress there: add an IPv6 subnet"));
+    assert!(note().unwrap().contains("containers on red have no egress"), "{:?}", note());
+
+    host.ns.ip(&format!("route add default via {}", Fabric::vtep(99)));
+    assert_eq!(note(), None);
+}
+
+#[test]
 fn a_caller_behind_ipv4_nat_does_not_blame_a_port_that_it_also_reaches_by_ipv6() {
     need!(root().and(tool("nft")));
     let fabric = Fabric::new();

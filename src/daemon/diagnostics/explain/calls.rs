@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use vxmesh_datapath::core::policy::is_public;
 use vxmesh_datapath::core::probe::{ProbeAnswer, ProbeSighting};
 use vxmesh_datapath::core::stats::drops::DropReason;
 use vxmesh_datapath::wire::protocol::Protocol;
@@ -11,6 +12,7 @@ use super::steps::{StepKind, StepLog};
 use super::survey::{CallPath, ObservedCall, ObservedTarget, PROBE_TIMEOUT, Survey};
 use crate::api::StepResult;
 use crate::api::probe::{ContainerState, UdpCounters};
+use crate::daemon::shared::routes_out::{ADD_IPV6_SUBNET, RoutesOut};
 use crate::host::inspect::probe::ProbeOutcome;
 
 /// What has become of a call.
@@ -356,6 +358,18 @@ impl CallJudge<'_> {
                 found,
                 "run `vxmesh status` on that host for details".to_owned(),
             );
+        }
+
+        // A private address may be on a LAN, to which a host needs no route out.
+        let ip = call.plan.to.ip();
+        if call.outcome == ProbeOutcome::Unreachable
+            && ip.is_ipv4()
+            && is_public(ip)
+            && let Some(RoutesOut { has_ipv4: false, has_ipv6 }) = self.survey.routes_out
+        {
+            let found = format!("host {here} has no IPv4 route out, so IPv4 networks have no egress there");
+            let remedy = if has_ipv6 { ADD_IPV6_SUBNET } else { "give the host a default route" };
+            return CallFinding::failed(found, remedy.to_owned());
         }
 
         let remedy = match call.outcome {

@@ -19,6 +19,7 @@ use super::source::TraceSource;
 use crate::api::probe::{ContainerState, InspectRequest, ListeningSocket, ProbeQuery, ProbeWatchRequest, TapSightings};
 use crate::daemon::Control;
 use crate::daemon::shared::peer_query::PeerQuery;
+use crate::daemon::shared::routes_out::RoutesOut;
 use crate::host::inspect::probe::{Probe, ProbeOutcome, late_outcome};
 use crate::host::thread_pools::blocking;
 
@@ -120,6 +121,8 @@ pub(super) struct Survey {
     pub(super) targets: Vec<ObservedTarget>,
     /// What the edge process has lacked meanwhile. To a container, that looks like a dead server.
     pub(super) shortage: Option<&'static str>,
+    /// This host's routes. They are read only if a call has found its destination unreachable.
+    pub(super) routes_out: Option<RoutesOut>,
 }
 
 /// A watch on one host, with the targets that it is for; none for the client's own TAPs.
@@ -177,6 +180,11 @@ impl Survey {
             survey.targets[target].state = state;
             survey.targets[target].listeners = listeners;
         }
+
+        if survey.calls.iter().any(|call| call.outcome == ProbeOutcome::Unreachable) {
+            let control = control.clone();
+            survey.routes_out = blocking(move || control.routes_out()).await.ok();
+        }
         survey
     }
 
@@ -197,7 +205,7 @@ impl Survey {
             listeners: None,
             before: None,
         });
-        Survey { protocol: plan.protocol, calls, targets: targets.collect(), shortage: None }
+        Survey { protocol: plan.protocol, calls, targets: targets.collect(), shortage: None, routes_out: None }
     }
 
     /// Begins the watches. For UDP, also reads the containers' counters, to compare them after the calls.
