@@ -1,14 +1,15 @@
-//! Rules that version 0.3 cannot read, and one that it reads in its own way.
+//! Rules that an earlier version cannot read, reads in its own way, or does not apply to every client.
 
+use std::io::{ErrorKind, Read};
 use std::net::{TcpListener, TcpStream};
 
 use crate::upgrade::change;
 use crate::{host_of, released};
 use support::fabric::Fabric;
 use support::host::{Host, binary};
-use support::lab::{wait_members, wait_network};
+use support::lab::{UNDERLAY, wait_members, wait_network};
 use support::netns::Netns;
-use support::{SHORT_WAIT, wait_until};
+use support::{SHORT_WAIT, resumed, wait_until};
 
 /// Each for a container of its own, so that none hides how another is read.
 const LATER_RULES: [(&str, &str); 4] = [
@@ -17,6 +18,39 @@ const LATER_RULES: [(&str, &str); 4] = [
     ("allow", "git.corp@[fd07::/64]:443"),
     ("deny", "gist.github.com"),
 ];
+
+#[test]
+fn a_host_of_0_9_is_named_while_ipv6_clients_get_past_a_rule_there() {
+    let (released, fabric) = (released!("0.9"), Fabric::new());
+    let (mut old, new, outside) = (host_of(&released, &fabric, 1), fabric.host(2), fabric.plug(99));
+    old.ns.address("2001:db8::1/64", UNDERLAY);
+    outside.address("2001:db8::99/64", UNDERLAY);
+    new.join(&old);
+    wait_members(&[&old, &new]);
+    new.ok("network create red --subnet 10.1.0.0/24");
+    wait_network("red", &[&old, &new]);
+    let container = Netns::new("box");
+    new.attach("red", &container, "--publish 8080:80 --deny-ingress internet");
+    let listener = container.bind(|| TcpListener::bind("0.0.0.0:80"));
+    let connect = || outside.enter(|| TcpStream::connect("[2001:db8::1]:8080"));
+    let note = format!("on {}, IPv6 clients of published ports can get past", old.ns.name());
+    let is_named = || new.api("GET", "/v1/status", &serde_json::Value::Null).body["notes"].to_string().contains(&note);
+
+    let mut client = None;
+    wait_until("the old host opens the port for IPv6", || {
+        client = connect().ok();
+        client.is_some()
+    });
+    let _server = listener.accept().unwrap();
+    assert!(is_named());
+
+    change(&mut old, binary().as_ref());
+    let mut client = client.unwrap();
+    client.set_read_timeout(Some(SHORT_WAIT)).unwrap();
+    assert_eq!(resumed(|| client.read(&mut [0])).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    wait_until("the upgrade closes the port", || connect().is_err());
+    wait_until("the note ends", || !is_named());
+}
 
 mod long {
     use super::*;
