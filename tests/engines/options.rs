@@ -44,6 +44,20 @@ fn moves_with_its_port(underlay: &Underlay, host: &Host) {
     eventually(host, "vxmesh status --check");
 }
 
+fn each_unspecified_address_opens_its_own_family(host: &Host) {
+    host.run(&web("four", "--network one -p 0.0.0.0:8010:80 -p 0.0.0.0:8011:80 -p 8012:80"));
+    host.run(&web("six", "--network one -p [::]:8011:80 -p [::]:8013:80"));
+
+    let answer = |at: &str| host.run(&format!("curl -gs --max-time 9 {at}/cgi-bin/page | cut -d ' ' -f 1"));
+    for (port, by_ipv4, by_ipv6) in
+        [(8012, "four", "four"), (8011, "four", "six"), (8010, "four", ""), (8013, "", "six")]
+    {
+        let answers = || [answer(&format!("127.0.0.1:{port}")), answer(&format!("[::1]:{port}"))];
+        wait_until(&format!("port {port} is open in its families only"), || answers() == [by_ipv4, by_ipv6]);
+    }
+    host.run("docker rm --force four six");
+}
+
 #[test]
 fn ports_follow_their_container_and_none_is_given_twice() {
     need!(engines::can_run());
@@ -69,6 +83,7 @@ fn ports_follow_their_container_and_none_is_given_twice() {
     b.refuses(&run("-p 127.0.0.1:8000:80"), "port is already allocated");
     a.refuses(&run("-p 8001:80"), "8001/tcp: it is in use by busybox (process");
     a.run(&run("-p 8000:80/udp -p 0.0.0.0:8003:80 -p [::]:8003:80 -p 80"));
+    each_unspecified_address_opens_its_own_family(&a);
     // The daemon gives up a port from which it sends VXLAN.
     let sockets = a.run("ss --no-header --udp --listening --numeric src 192.0.2.1 sport ge 32768");
     let source = sockets.split_whitespace().find_map(|word| word.strip_prefix("192.0.2.1:"));

@@ -131,7 +131,7 @@ fn short(text: &str) -> Option<PublishSpec> {
         return spec(None, range(text)?, protocol, PublishMode::Ingress, None);
     };
     let (bind, published) = match outside.rsplit_once(':') {
-        Some((address, published)) => (Some(bind(address)?), published),
+        Some((address, published)) => (Some(Bind::from_mapping(address)?), published),
         None => (None, outside),
     };
     // Docker takes `192.0.2.1::80` for any port of that address.
@@ -153,7 +153,7 @@ fn long(text: &str) -> Option<PublishSpec> {
             ("protocol", value) => protocol = Protocol::named(value)?,
             ("mode", "host") => mode = PublishMode::Host,
             ("mode", "ingress") => mode = PublishMode::Ingress,
-            ("bind", value) => place = Some(bind(value)?),
+            ("bind", value) => place = Some(Bind::from_mapping(value)?),
             _ => return None,
         }
     }
@@ -187,11 +187,6 @@ fn range(text: &str) -> Option<(u16, u16)> {
 /// A port number, 1 to 65535.
 pub(in crate::cli) fn number(text: &str) -> Option<u16> {
     text.parse().ok().filter(|port| *port != 0)
-}
-
-fn bind(text: &str) -> Option<Bind> {
-    let address = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
-    Bind::try_from(address.unwrap_or(text).to_owned()).ok()
 }
 
 /// The ports of one `--publish-rm` option.

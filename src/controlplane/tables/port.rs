@@ -65,6 +65,19 @@ pub enum Bind {
 }
 
 impl Bind {
+    /// Reads the first part of `ADDRESS:PORT:TARGET`, where an IPv6 address is usually in brackets.
+    #[doc(hidden)]
+    pub fn from_mapping(text: &str) -> Option<Bind> {
+        let address = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
+        Bind::try_from(address.unwrap_or(text).to_owned()).ok()
+    }
+
+    /// Whether this stands for all addresses of one family.
+    #[doc(hidden)]
+    pub fn is_unspecified(&self) -> bool {
+        matches!(self, Bind::Address(ip) if ip.is_unspecified())
+    }
+
     /// Whether a port that is bound here is open at this address, on the host that has the address.
     pub(super) fn covers(&self, ip: IpAddr) -> bool {
         let Bind::Address(own) = self else { return false };

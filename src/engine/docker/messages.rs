@@ -1,6 +1,6 @@
 //! The request bodies of libnetwork's remote driver and IPAM protocols. Unused fields are left out.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -133,7 +133,9 @@ struct DockerPortBinding {
 impl DockerPortBinding {
     fn into_request(self) -> HostPortRequest {
         let protocol = Protocol::numbered(self.proto).unwrap_or_default();
-        let bind = self.host_ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified()).map(Bind::Address);
+        // dockerd passes the address as the user wrote it: none for both families, and 0.0.0.0 or :: for one. Its
+        // option `--ip` is only for the default bridge, and does not show here.
+        let bind = self.host_ip.parse().ok().map(Bind::Address);
         let port = Published { mode: PublishMode::Host, bind, ..Published::new(None, self.port, protocol) };
 
         let numbers = match self.host_port {
@@ -211,12 +213,20 @@ impl DriverEndpointRequest {
         let ports = self.options.get(PORTMAP_OPTION_KEY).cloned().unwrap_or_default();
         let ports: Vec<DockerPortBinding> = serde_json::from_value(ports).unwrap_or_default();
 
-        // dockerd may list a port for 0.0.0.0 and again for ::, and vxmesh binds both anyway.
-        let mut seen = BTreeSet::new();
-        let mut requests = Vec::new();
+        // A mapping that is given for 0.0.0.0 and again for :: becomes one without an address. Both families then get
+        // the same number, also from a range, and the container starts on a host without IPv6.
+        let mut positions = BTreeMap::new();
+        let mut requests: Vec<HostPortRequest> = Vec::new();
         for request in ports.into_iter().map(DockerPortBinding::into_request) {
-            if seen.insert((request.port.clone(), request.numbers.clone().into_inner())) {
-                requests.push(request);
+            let Published { target, protocol, ref bind, .. } = request.port;
+            let single_address = bind.clone().filter(|bind| !bind.is_unspecified());
+            let mapping = (target, protocol, single_address, request.numbers.clone().into_inner());
+
+            let position = *positions.entry(mapping).or_insert(requests.len());
+            match requests.get_mut(position) {
+                None => requests.push(request),
+                Some(same) if same.port.bind != *bind => same.port.bind = None,
+                Some(_) => {}
             }
         }
         requests
@@ -245,6 +255,29 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn an_unspecified_address_opens_one_family_and_no_address_both() {
+        for (given, expected) in [
+            (&[("", 8080)][..], &[("*", 8080)][..]),
+            (&[("0.0.0.0", 8080), ("::", 8081)], &[("0.0.0.0", 8080), ("::", 8081)]),
+            (&[("0.0.0.0", 0), ("0.0.0.0", 0)], &[("0.0.0.0", 32_768)]),
+            (&[("0.0.0.0", 0), ("::", 0)], &[("*", 32_768)]),
+            (&[("::", 8080), ("", 8080), ("0.0.0.0", 8080)], &[("*", 8080)]),
+            (&[("127.0.0.1", 8080), ("::", 8080)], &[("127.0.0.1", 8080), ("::", 8080)]),
+        ] {
+            let binding =
+                |&(ip, port)| json!({"Proto": 6, "Port": 80, "HostIP": ip, "HostPort": port, "HostPortEnd": port});
+            let options = json!({ PORTMAP_OPTION_KEY: Value::from_iter(given.iter().map(binding)) });
+            let message = json!({ "NetworkID": "n", "EndpointID": "e", "Options": options });
+
+            let requests = serde_json::from_value::<DriverEndpointRequest>(message).unwrap().published();
+
+            let found = requests.into_iter().map(|request| (request.port.bind, *request.numbers.start()));
+            let expected = expected.iter().map(|(ip, first)| (ip.parse().ok().map(Bind::Address), *first));
+            assert_eq!(Vec::from_iter(found), Vec::from_iter(expected), "{given:?}");
+        }
+    }
 
     #[test]
     fn an_endpoint_may_use_the_addresses_of_its_driver_options() {

@@ -67,6 +67,8 @@ fn reason(binding: ListenSocket, e: &io::Error, holder: Option<&PortHolder>) -> 
 pub(crate) fn try_out(port: &Published, names_holder: bool) -> Result<(), String> {
     let places: Vec<IpAddr> = match port.bind {
         _ if !port.protocol.opens_on_hosts() => Vec::new(),
+        // A host without IPv6 has no socket for `::`. A Compose file that names it must work there too.
+        Some(Bind::Address(IpAddr::V6(Ipv6Addr::UNSPECIFIED))) if !has_ipv6() => Vec::new(),
         Some(Bind::Address(ip)) => vec![ip],
         _ if has_ipv6() => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
         _ => vec![Ipv4Addr::UNSPECIFIED.into()],

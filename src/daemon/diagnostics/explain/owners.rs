@@ -27,10 +27,7 @@ pub(super) fn silent_host_of_port(node: &NodeState, now: Now, port: u16, protoco
 /// with that port elsewhere.
 pub(super) fn publishes_everywhere(endpoint: &EndpointRecord, port: u16, protocol: Protocol) -> bool {
     endpoint.published.iter().any(|published| {
-        let is_at_all_addresses = match &published.bind {
-            None => true,
-            Some(bind) => matches!(bind, Bind::Address(ip) if ip.is_unspecified()),
-        };
+        let is_at_all_addresses = published.bind.as_ref().is_none_or(Bind::is_unspecified);
         let is_everywhere = published.mode == PublishMode::Ingress && is_at_all_addresses;
         is_everywhere && published.published == Some(port) && published.protocol == protocol
     })
