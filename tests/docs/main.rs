@@ -47,6 +47,8 @@ support::ignore_without_root!();
 const NOT_RUN: &[(&str, usize)] = &[
     // The build and the installation, and an excerpt that tests/demo.rs checks.
     ("README.md", 3),
+    // A part of a stack file. tests/engines/ports deploys one like it.
+    ("docs/engines/docker.md", 1),
     // Firecracker needs KVM.
     ("docs/engines/vms.md", 1),
     // A line of `--log`, an allow file, and a job for GitHub Actions.

@@ -152,6 +152,12 @@ fn published_ports_are_a_label_for_dockerd_and_ports_for_its_clients() {
     update(&["--rollback"]);
     assert_eq!(ports(), "*:8080->80/tcp, *:5353->53/udp");
 
+    // A bound port alone needs the network too.
+    let bound = "127.0.0.1:5432:5432";
+    update(&["--publish-rm", "80", "--publish-rm", "53/udp", "--label-add", &format!("vxmesh.publish={bound}")]);
+    assert_eq!((ports(), stored()["Labels"]["vxmesh.publish"].clone()), (String::new(), json!(bound)));
+    assert_eq!(networks(&stored()), json!([{ "Target": mesh }]));
+
     // The answers of a service on a host's own bridge leave by that bridge.
     shell(&host, &format!("{create} --name own --network bridge --publish 8081:80 busybox"));
     let spec = host.api("/services/own")["Spec"].clone();

@@ -66,6 +66,8 @@ impl Release {
     pub const WITH_ADOPTED_NETWORKS: Release = Release(0, 8);
     /// The first release whose nodes close a published port to an address family that ingress rules cannot judge.
     pub const WITH_CLOSED_FAMILIES: Release = Release(0, 10);
+    /// The first release whose nodes read an address or an interface in a Swarm service's label `vxmesh.publish`.
+    pub const WITH_BOUND_SWARM_PORTS: Release = Release(0, 10);
 
     /// Parses a version such as `0.2.0`. Anything unparsable counts as the first release.
     pub fn of(program: &str) -> Release {

@@ -84,6 +84,7 @@ fn services_get_their_ports_and_names_and_no_others() {
     eventually(a, "docker exec private get twin | grep 10.71.0");
 
     a_task_keeps_its_target_port_until_it_is_replaced(&swarm);
+    a_bound_port_stays_private(&swarm);
     labels_choose_the_balancing(a);
     a_second_swarm_is_named_and_harms_nothing(&swarm);
 }
@@ -105,6 +106,50 @@ fn a_task_keeps_its_target_port_until_it_is_replaced(swarm: &Swarm) {
     await_target(81);
     answers(&swarm.underlay, b, 8085, "moving");
     a.run("docker service rm moving");
+}
+
+fn a_bound_port_stays_private(Swarm { underlay, a, b }: &Swarm) {
+    let update = |arguments: &str| format!("{DOCKER} service update --detach --no-resolve-image {arguments} vault_db");
+    let deploy = |public: u16| {
+        let labels = "{vxmesh.publish: '127.0.0.1:6432:80, eth0:6433:80'}";
+        let placement = "{constraints: [node.role==manager]}";
+        let deploy = format!("{{labels: {labels}, placement: {placement}}}");
+        let db = format!("{{image: busybox, command: web, hostname: db, ports: ['{public}:80'], deploy: {deploy}}}");
+        let stack = format!("{{version: '3.8', services: {{db: {db}}}}}");
+        a.run(&format!("echo \"{stack}\" | {DOCKER} stack deploy --resolve-image never -c - vault"));
+    };
+    // The public port shows that the other host has the change.
+    let is_private_beside = |public: u16| {
+        answers(underlay, b, public, "db");
+        answers(underlay, b, 6433, "db");
+        wait_until("the port is open on loopback", || is_on_loopback(b, 6432));
+        assert!(!is_on_loopback(b, 6433));
+        underlay.run(&format!("! curl -s --max-time 2 {}:6432", b.address()));
+    };
+
+    deploy(8086);
+    is_private_beside(8086);
+    a.run(&format!("{DOCKER} service scale --detach vault_db=1"));
+    a.run(&update("--publish-rm 80 --publish-add 8087:80"));
+    is_private_beside(8087);
+    a.run(&format!("{DOCKER} service rollback --detach vault_db"));
+    is_private_beside(8086);
+    deploy(8088);
+    is_private_beside(8088);
+
+    a.refuses(&update("--publish-add 6432:80"), "port 6432/tcp has an address in the label");
+    let on_bridge = format!("{DOCKER} {CREATE} --network bridge --label vxmesh.publish=lo:6434:80 busybox");
+    a.refuses(&on_bridge, "put it on an overlay network");
+
+    // A rollback undoes what dockerd's own socket has let through.
+    a.run("docker service update --detach --label-add vxmesh.publish=8088:80,lo:8088:80 vault_db");
+    a.wait_problem("swarm_service_fault", &["vault_db has an address for port 8088/tcp"]);
+    a.run(&format!("{DOCKER} service rollback --detach vault_db"));
+    is_private_beside(8088);
+
+    a.run(&update("--label-rm vxmesh.publish"));
+    wait_until("the port is closed", || !is_on_loopback(b, 6432));
+    a.run(&format!("{DOCKER} stack rm vault"));
 }
 
 fn labels_choose_the_balancing(host: &Host) {

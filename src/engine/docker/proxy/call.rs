@@ -5,11 +5,12 @@ use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use serde_json::Value;
+use vxmesh_controlplane::tables::Published;
 
 use super::body::{self, MAX_REWRITTEN_RESPONSE, ProxyBody};
 use super::dockerd::DockerdUpstream;
 use super::error::ProxyError;
-use super::fields::each;
+use super::fields::{each, remove_label};
 use super::label::PUBLISH_LABEL;
 use super::mounts::ORIGINAL_SOCKET_LABEL;
 use super::state::DockerProxy;
@@ -147,8 +148,7 @@ async fn show_networks(proxy: &DockerProxy, mut request: Request<Incoming>) -> R
     let answer = ask_and_rewrite_answer(proxy, ProxyRoute::ShowNetworks, request).await?;
 
     // Docker's client looks up a service's networks like this, and gives up before it has sent the service.
-    let is_for_service = asked.query().is_some_and(|query| query.split('&').any(|pair| pair == "scope=swarm"));
-    if is_for_service
+    if has_parameter(&asked, "scope=swarm")
         && answer.status() == StatusCode::NOT_FOUND
         && let Ok(local) = proxy.dockerd.read("", asked.path()).await
     {
@@ -169,6 +169,12 @@ async fn change_service(proxy: &DockerProxy, head: Parts, mut typed: Value) -> R
     let dockerd = &proxy.dockerd;
     let version = version_of(head.uri.path());
 
+    // A rollback comes with the present specification, which Swarm only validates. It must be able to undo a label
+    // that would be refused below.
+    if has_parameter(&head.uri, "rollback=previous") {
+        remove_label(&mut typed, PUBLISH_LABEL);
+    }
+
     // Swarm replaces all tasks for a change of mounts or networks. So a foreign service, which has only networks of
     // other drivers, gets neither change anew. It keeps those of earlier calls, which its stored labels record.
     let is_foreign = ingress::has_only_foreign_networks(dockerd, version, &typed).await?;
@@ -185,7 +191,8 @@ async fn change_service(proxy: &DockerProxy, head: Parts, mut typed: Value) -> R
 
     let mut spec = typed.clone();
     let ports = if stays_with_docker { Vec::new() } else { services::take_ports(&mut spec)? };
-    if ports.is_empty() && !services::has_mesh_ports(&spec) {
+    let bound = services::bound_ports(&spec);
+    if ports.is_empty() && bound.is_empty() && !services::has_mesh_ports(&spec) {
         return dockerd.ask(Request::from_parts(head, body::json(&spec))).await;
     }
 
@@ -198,15 +205,31 @@ async fn change_service(proxy: &DockerProxy, head: Parts, mut typed: Value) -> R
     }
     let services = services.as_array().map_or(&[][..], Vec::as_slice);
 
+    // After a host's downgrade, a service that has bound ports already can still be scaled and updated.
+    if services::adds_bound_ports(&spec, services) {
+        (proxy.check_bound_ports)().map_err(|why| ProxyError(StatusCode::CONFLICT, why))?;
+    }
+
     if !stays_with_docker {
         services::put_label(&mut spec, ports, services)?;
     }
     // If vxmesh cannot open the ports, as for a service on the network `bridge`, leave them to Docker too.
     if stays_with_docker || !ingress::join(dockerd, version, &mut spec).await? {
+        if let Some(port) = bound.first() {
+            return Err(only_docker_opens(port));
+        }
         spec = typed;
         services::number_in_place(&mut spec, services)?;
     }
     dockerd.ask(Request::from_parts(head, body::json(&spec))).await
+}
+
+fn only_docker_opens(bound: &Published) -> ProxyError {
+    let message = format!(
+        "port {bound} cannot be opened, because the service is on a host's own network, such as bridge or host: put \
+         it on an overlay network"
+    );
+    ProxyError(StatusCode::BAD_REQUEST, message)
 }
 
 /// Forwards a GET, and rewrites the response.
@@ -286,6 +309,10 @@ fn version_of(path: &str) -> &str {
     &path[..path.len() - without_version(path).len()]
 }
 
+fn has_parameter(uri: &Uri, pair: &str) -> bool {
+    uri.query().is_some_and(|query| query.split('&').any(|given| given == pair))
+}
+
 fn widen_filter(uri: &mut Uri) {
     let Some(query) = uri.query() else { return };
     if let Ok(changed) = format!("{}?{}", uri.path(), networks::query(query)).parse() {
@@ -295,7 +322,35 @@ fn widen_filter(uri: &mut Uri) {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use serde_json::json;
+
     use super::*;
+    use crate::engine::docker::proxy::state::DaemonLookups;
+
+    #[tokio::test]
+    async fn beside_an_older_member_only_a_new_bound_port_is_refused() {
+        let spec = |label: &str| json!({"Name": "db", "Labels": {PUBLISH_LABEL: label}});
+        for (label, refusal) in [("lo:1:1,8080:80", None), ("lo:1:1,lo:2:2", Some("upgrade old"))] {
+            let directory = tempfile::tempdir().unwrap();
+            let socket = directory.path().join("docker.sock");
+            let listener = UnixListener::bind(&socket).unwrap();
+            let networks = json!([{"Name": "vxmesh-ingress", "Id": "n"}]);
+            let answers = [json!([{"Spec": spec("lo:1:1")}]), networks, json!({})];
+            std::thread::spawn(move || ingress::tests::serve(&listener, &answers));
+            let lookups = DaemonLookups {
+                find_ports: Box::new(|_| Default::default()),
+                check_network: Box::new(|_| None),
+                check_bound_ports: Box::new(|| Err("upgrade old".to_owned())),
+            };
+            let (head, ()) = Request::post("/services/db/update").body(()).unwrap().into_parts();
+
+            let answer = change_service(&DockerProxy::new(&socket, None, lookups), head, spec(label)).await;
+
+            assert_eq!(answer.err().map(|error| error.1).as_deref(), refusal, "{label}");
+        }
+    }
 
     #[test]
     fn calls_about_overlay_networks_are_found_in_every_version() {

@@ -9,7 +9,7 @@
 //! | `POST /networks/create` | the driver `overlay` becomes [`SWARM_DRIVER`], or `vxmesh` without Swarm |
 //! | `GET /networks`, `/networks/ID` | [`SWARM_DRIVER`] is shown as `overlay`, and matches a filter for it |
 //! | `POST /services/create`, `/services/ID/update` | mesh ports become [`PUBLISH_LABEL`], on a vxmesh network |
-//! | `GET /services`, `/services/ID` | the label becomes ports again |
+//! | `GET /services`, `/services/ID` | the label becomes ports again, except for entries with an address |
 //! | `GET /containers/json`, `/containers/ID/json`, `/tasks`, `/tasks/ID` | vxmesh's host ports are added |
 //! | `POST /containers/create`, and changes of services | mounts of dockerd's socket get this socket |
 
@@ -41,6 +41,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 pub use containers::FindContainerPorts;
+pub(super) use label::{BoundNumbers, PUBLISH_LABEL_FORMS, check_level_for_bound_ports};
 pub use label::{PUBLISH_LABEL, published};
 pub(super) use state::{DaemonLookups, DockerProxy};
 
@@ -61,7 +62,8 @@ pub async fn serve(listener: UnixListener, docker: PathBuf, find: Box<FindContai
         Err(error) => return tracing::error!("cannot create a socket pair for the Docker API proxy: {error}"),
     };
 
-    let lookups = DaemonLookups { find_ports: find, check_network: Box::new(|_| None) };
+    let lookups =
+        DaemonLookups { find_ports: find, check_network: Box::new(|_| None), check_bound_ports: Box::new(|| Ok(())) };
     let proxy = Arc::new(DockerProxy::new(&docker, path_of(&listener).ok().as_deref(), lookups));
     let daemon = DaemonPresence::Connected(Arc::new(to_proxy));
     let routing = watch::Sender::new(Routing { setup: Arc::new(context_setup(&proxy)), daemon });

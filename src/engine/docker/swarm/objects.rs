@@ -12,7 +12,7 @@ use vxmesh_controlplane::tables::{
 
 use crate::engine::containers::nullable;
 use crate::engine::docker::ids::SWARM_DRIVER;
-use crate::engine::docker::proxy::{self, PUBLISH_LABEL};
+use crate::engine::docker::proxy::{self, BoundNumbers, PUBLISH_LABEL};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -263,6 +263,11 @@ impl SwarmService {
             of_vxmesh.append(&mut of_docker);
         }
 
+        // Of a number that is both bound and public, the public port stays closed. It may be open already, and would
+        // then outlast the refusal of the pair.
+        let bound = BoundNumbers::of(&of_vxmesh);
+        of_vxmesh.retain(|port| !bound.is_exposed_by(port));
+
         // Also makes the record equal to the one that the tables return.
         PortRange::sort(&mut of_vxmesh);
         PortRange::sort(&mut of_docker);
@@ -276,13 +281,15 @@ impl SwarmService {
     /// Leaves out the ports of mode `host`, which belong to endpoints.
     pub(super) fn ports_known_to_docker(&self) -> Vec<Published> {
         let ports = self.endpoint.ports.iter().flatten();
-        ports
-            .filter(|port| port.publish_mode == PublishMode::Ingress)
-            .map(|port| {
-                let published = Some(port.published_port).filter(|number| *number != 0);
-                Published::new(published, port.target_port, port.protocol)
-            })
-            .collect()
+        ports.filter(|port| port.publish_mode == PublishMode::Ingress).map(SwarmPortConfig::published).collect()
+    }
+
+    /// A port of any mode at all addresses, whose number the label also has with an address.
+    pub(super) fn exposed_bound_port(&self) -> Option<Published> {
+        let in_label = self.ports_in_label();
+        let bound = BoundNumbers::of(&in_label);
+        let of_docker = self.endpoint.ports.iter().flatten().map(SwarmPortConfig::published);
+        of_docker.chain(in_label).find(|port| bound.is_exposed_by(port))
     }
 
     /// The value of the label with the ports, if it cannot be read.
@@ -292,6 +299,13 @@ impl SwarmService {
 
     fn label(&self) -> Option<&str> {
         self.spec.labels.get(PUBLISH_LABEL).map(String::as_str)
+    }
+}
+
+impl SwarmPortConfig {
+    fn published(&self) -> Published {
+        let published = Some(self.published_port).filter(|number| *number != 0);
+        Published { mode: self.publish_mode, ..Published::new(published, self.target_port, self.protocol) }
     }
 }
 

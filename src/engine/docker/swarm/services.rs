@@ -17,7 +17,7 @@ use vxmesh_datapath::core::release::Release;
 use super::objects::{SwarmService, SwarmTask};
 use super::{balancing, target_ports};
 use crate::engine::docker::ids;
-use crate::engine::docker::proxy::PUBLISH_LABEL;
+use crate::engine::docker::proxy::{PUBLISH_LABEL, PUBLISH_LABEL_FORMS, check_level_for_bound_ports};
 use crate::engine::settings;
 
 /// The most weights in a service's own entry, the only ones that hosts before version 0.3 know.
@@ -65,6 +65,7 @@ impl WantedService {
         service.engine.opened_by_docker = ports.of_docker;
 
         let mut faults = apply_service_labels(listed, service);
+        faults.extend(bound_port_faults(listed, service, node));
 
         if service.networks.is_empty() {
             let has_record = tables.get_service(&service.id).is_some();
@@ -176,7 +177,36 @@ fn ignored_balancing_fault(service: &ServiceRecord) -> Option<String> {
 /// The fault of a service whose label with the published ports cannot be parsed.
 fn malformed_ports_label_fault(listed: &SwarmService) -> Option<String> {
     let label = abridge(listed.malformed_label()?);
-    Some(format!("has no valid ports in its label {PUBLISH_LABEL}={label}: use the form {PUBLISH_LABEL}=8080:80/tcp"))
+    Some(format!("has no valid ports in its label {PUBLISH_LABEL}={label}: {PUBLISH_LABEL_FORMS}"))
+}
+
+/// The faults of a label's bound ports. The context refuses these, but dockerd's own socket does not.
+fn bound_port_faults(listed: &SwarmService, service: &ServiceRecord, node: &NodeState) -> Vec<String> {
+    let Some(bound) = listed.ports_in_label().into_iter().find(|port| port.bind.is_some()) else { return Vec::new() };
+    let mut faults = Vec::new();
+
+    if let Some(Published { published, protocol, .. }) = listed.exposed_bound_port() {
+        faults.push(format!(
+            "has an address for port {}/{protocol} in its label {PUBLISH_LABEL}, but also publishes that port on all \
+             addresses: remove it from the service's ports, or from the label",
+            published.unwrap_or_default()
+        ));
+    }
+
+    if service.networks.is_empty() {
+        faults.push(format!(
+            "cannot open port {bound}, because it is not on a vxmesh network: update the service in the vxmesh Docker \
+             context"
+        ));
+    } else if listed.is_dnsrr() {
+        faults.push(format!("cannot open port {bound} without a virtual IP: use --endpoint-mode vip"));
+    }
+
+    // The ports open all the same. Hosts of all versions obey the address in the service's record.
+    if let Err(why) = check_level_for_bound_ports(&node.machine) {
+        faults.push(format!("loses the ports in its label if an older host becomes Swarm's leader, because {why}"));
+    }
+    faults
 }
 
 /// Whether a service is meant to have no tasks: it is a job, is scaled to 0, or has run to completion.

@@ -7,7 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::{EngineServiceState, FormerTarget, Id, Protocol, Published, ServiceRecord, Tables};
+use vxmesh_controlplane::tables::{
+    Bind, EngineServiceState, FormerTarget, Id, Protocol, Published, ServiceRecord, Tables,
+};
 
 /// Whether [`former_targets`] needs to know the tasks of a service that is to have these ports.
 pub(super) fn may_have_former_targets(known: &ServiceRecord, ports: &[Published]) -> bool {
@@ -50,9 +52,23 @@ fn changed_targets(known: &ServiceRecord, ports: &[Published], endpoint: &Id) ->
 
     // The balancer sees only the target. If one of several published ports has led there all along, the task listens.
     let changed = own_ports.into_iter().filter(|((_, target), own)| !own.contains(target));
-    changed.filter_map(|(place, own)| Some((place, *own.first()?))).into_map()
+    let mut changed = changed.filter_map(|(place, own)| Some((place, *own.first()?))).into_map();
+
+    // For the same reason, a public port would follow a bound one to its former target, which may be private.
+    changed.retain(|&(protocol, target), former| {
+        let leads_to_former =
+            |old: &&Published| old.protocol == protocol && known.engine.target_at(endpoint, old) == *former;
+        let old_binds: Vec<&Option<Bind>> =
+            known.published.iter().filter(leads_to_former).map(|old| &old.bind).collect();
+        let mut followers = ports.iter().filter(|port| port.protocol == protocol && port.target == target);
+        old_binds.contains(&&None) || followers.all(|port| old_binds.contains(&&port.bind))
+    });
+    changed
 }
 
 fn earlier_form<'a>(known: &'a ServiceRecord, port: &Published) -> Option<&'a Published> {
-    known.published.iter().find(|old| old.protocol == port.protocol && old.published == port.published)
+    known
+        .published
+        .iter()
+        .find(|old| old.protocol == port.protocol && old.published == port.published && old.bind == port.bind)
 }

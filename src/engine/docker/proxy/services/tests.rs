@@ -21,7 +21,7 @@ fn spec(name: &str, ports: &[Value]) -> Value {
 /// The specification that dockerd gets from the proxy, in a swarm with `services`.
 fn sent(mut spec: Value, services: &[Value]) -> Result<Value, String> {
     let ports = take_ports(&mut spec).map_err(|refusal| refusal.1)?;
-    if !ports.is_empty() {
+    if !ports.is_empty() || !bound_ports(&spec).is_empty() {
         put_label(&mut spec, ports, services).map_err(|refusal| refusal.1)?;
     }
     Ok(spec)
@@ -163,4 +163,78 @@ fn services_that_already_share_a_port_can_be_updated() {
     assert_eq!(label_of(&ports, &services), "30000:80/tcp");
     assert_eq!(label_of(&[port(0, 80, "tcp")], &services), "30000:80/tcp");
     number_in_place(&mut spec("admin", &ports), &services).unwrap();
+}
+
+const BOUND: &str = "127.0.0.1:5432:5432, tailscale0:9000:9000";
+
+fn labelled(name: &str, label: &str, ports: &[Value]) -> Value {
+    let mut spec = spec(name, ports);
+    spec["Labels"][PUBLISH_LABEL] = label.into();
+    spec
+}
+
+#[test]
+fn bound_entries_are_never_shown_as_ports_and_survive_what_the_client_sends_back() {
+    let stored = sent(labelled("db", &format!("81:81, {BOUND}"), &[port(8080, 80, "tcp")]), &[]).unwrap();
+    assert_eq!(stored["Labels"][PUBLISH_LABEL], format!("{BOUND},81:81/tcp,8080:80/tcp"));
+
+    let mut service = json!({"Spec": stored, "PreviousSpec": stored});
+    show(&mut service);
+
+    let public = [port(81, 81, "tcp"), port(8080, 80, "tcp")];
+    assert_eq!(service["Endpoint"], json!({"Ports": public, "Spec": {"Ports": public}}));
+    for spec in ["Spec", "PreviousSpec"] {
+        assert_eq!(service[spec], labelled("db", BOUND, &public), "{spec}");
+        assert_eq!(sent(service[spec].clone(), std::slice::from_ref(&service)).unwrap(), stored, "{spec}");
+    }
+}
+
+#[test]
+fn a_label_that_drops_a_bound_entry_closes_it() {
+    let services = [shown(sent(labelled("db", BOUND, &[]), &[]).unwrap())];
+    assert_eq!(sent(spec("db", &[]), &services).unwrap(), spec("db", &[]));
+
+    let public = sent(spec("db", &[port(0, 5432, "tcp")]), &services).unwrap();
+    assert_eq!(public["Labels"][PUBLISH_LABEL], "30000:5432/tcp");
+}
+
+#[test]
+fn a_bound_number_that_is_public_too_is_refused() {
+    let host = json!({"TargetPort": 1, "PublishedPort": 5432, "PublishMode": "host"});
+    for spec in [
+        labelled("db", BOUND, &[port(5432, 1, "tcp")]),
+        labelled("db", BOUND, &[host]),
+        labelled("db", "5432:1,[::1]:5432:1", &[]),
+    ] {
+        let refused = sent(spec, &[]).unwrap_err();
+        assert!(refused.starts_with("port 5432/tcp has an address in the label"), "{refused}");
+    }
+    assert!(sent(labelled("db", BOUND, &[port(5432, 1, "udp")]), &[]).is_ok());
+}
+
+#[test]
+fn a_bound_port_is_refused_without_a_virtual_ip() {
+    let mut spec = labelled("db", BOUND, &[]);
+    spec["EndpointSpec"]["Mode"] = json!("dnsrr");
+    assert!(sent(spec, &[]).unwrap_err().ends_with("use --endpoint-mode vip"));
+}
+
+#[test]
+fn only_different_addresses_share_a_number() {
+    let db = shown(sent(labelled("db", "127.0.0.1:30000:1,[::1]:30000:2", &[port(80, 80, "tcp")]), &[]).unwrap());
+    let vpn = labelled("web", "100.64.0.1:30000:1", &[]);
+    let services = [db.clone(), shown(sent(vpn, &[db]).unwrap())];
+
+    for clashing in [
+        spec("web", &[port(30000, 1, "tcp")]),
+        labelled("web", "127.0.0.1:30000:1", &[]),
+        labelled("web", "0.0.0.0:30000:1", &[]),
+        labelled("web", "127.0.0.1:80:1", &[]),
+    ] {
+        assert!(sent(clashing, &services).unwrap_err().contains("already published by service db:"));
+    }
+    assert!(number_in_place(&mut spec("new", &[port(30000, 1, "tcp")]), &services).is_err());
+
+    let grown = sent(labelled("new", "eth1:30001:1", &[port(0, 2, "tcp")]), &services).unwrap();
+    assert_eq!(grown["Labels"][PUBLISH_LABEL], "eth1:30001:1,30002:2/tcp");
 }

@@ -27,14 +27,16 @@ pub(in crate::engine) struct Cluster {
     pub(in crate::engine) nodes: Vec<NodeState>,
 }
 
-fn start(n: u8, entries: Vec<SignedEntry>) -> NodeState {
+const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+fn start(n: u8, program: &str, entries: Vec<SignedEntry>) -> NodeState {
     let control = SocketAddr::from(([192, 0, 2, n], 7946));
     let node = NodeBody {
         name: format!("n{n}"),
         vtep: control.ip(),
         control,
         mtu: 1500,
-        program: env!("CARGO_PKG_VERSION").into(),
+        program: program.into(),
         floor: EntryVersion(0),
         exchange: [0; 32],
         start: 0,
@@ -53,14 +55,19 @@ fn start(n: u8, entries: Vec<SignedEntry>) -> NodeState {
 
 impl Cluster {
     pub(in crate::engine) fn new(size: u8) -> Cluster {
-        let mut first = start(1, Vec::new());
+        Cluster::founded_by(OWN_VERSION, size)
+    }
+
+    /// The first node announces the version `program`.
+    pub(super) fn founded_by(program: &str, size: u8) -> Cluster {
+        let mut first = start(1, program, Vec::new());
         for n in 2..=size {
             let identity = NodeIdentity::from_seed(&[n; 32]);
-            let request = RpcRequest::to_join(&identity, start(n, Vec::new()).machine.own());
+            let request = RpcRequest::to_join(&identity, start(n, OWN_VERSION, Vec::new()).machine.own());
             assert!(matches!(first.machine.admit(NODE_TIME, identity.id(), request), RpcResponse::Entries(_)));
         }
         let entries: Vec<_> = first.machine.replica().entries().cloned().collect();
-        let others = (2..=size).map(|n| start(n, entries.clone()));
+        let others = (2..=size).map(|n| start(n, OWN_VERSION, entries.clone()));
         let mut cluster = Cluster { nodes: [first].into_iter().chain(others).collect() };
         cluster.gossip();
         cluster

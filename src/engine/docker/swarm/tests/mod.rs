@@ -2,6 +2,7 @@
 //!
 //! `tests/engines/long/life.rs` checks on real dockerds what `model` assumes of them.
 
+mod bound_ports;
 pub(in crate::engine) mod cluster;
 mod model;
 
@@ -13,7 +14,7 @@ use vxmesh_controlplane::node::{IpamError, ServiceNetworkChange, ServiceUpdate};
 use vxmesh_controlplane::tables::{AddressAllocator, Id, Refusal};
 
 use self::cluster::NODE_TIME;
-use self::model::{HOSTS, World};
+use self::model::{HOSTS, PrivatePort, World};
 use super::reconcile::{ABSENCE_GRACE, ENDED_SWARM_GRACE};
 use super::services::find_network;
 use crate::engine::docker::ids;
@@ -33,6 +34,7 @@ fn check_nothing_is_lost(world: &World) {
         }
     }
     check_ports_lead_to_listeners(world);
+    check_private_ports_are_bound(world);
     let (tables, (network, service)) = (&world.cluster.nodes[0].tables, &world.of_user);
     assert_eq!((tables.get_network(&network.id), tables.get_service(&service.id)), (Some(network), Some(service)));
 }
@@ -45,6 +47,16 @@ fn check_ports_lead_to_listeners(world: &World) {
             continue;
         };
         assert_eq!(service.engine.target_at(&task.endpoint, &service.published[0]), task.port, "{world}");
+    }
+}
+
+/// No leader, present or deposed, opens a private port at all addresses.
+fn check_private_ports_are_bound(world: &World) {
+    let tables = &world.cluster.nodes[0].tables;
+    for (id, wanted) in world.live_swarms().flat_map(|swarm| &swarm.services) {
+        let ports = tables.get_service(&ids::service(id)).into_iter().flat_map(|service| &service.published);
+        let mut private = ports.filter(|port| port.published == Some(wanted.private_number()));
+        assert!(private.all(|port| port.bind.is_some()), "{id}: {world}");
     }
 }
 
@@ -79,6 +91,8 @@ fn check_tables_match(world: &World) {
             for (id, wanted) in &swarm.services {
                 let service = tables.get_service(&ids::service(id)).unwrap_or_else(|| panic!("no {id}: {world}"));
                 assert_eq!(service.affinity.is_some(), wanted.is_sticky, "{id}: {world}");
+                let bound = service.published.iter().filter(|port| port.bind.is_some()).count();
+                assert_eq!(bound, if wanted.private == PrivatePort::Closed { 0 } else { 2 }, "{id}: {world}");
                 assert!(tables.vips(&service.id, &service.networks[0]).any(|ip| *ip == wanted.vip), "{id}: {world}");
                 let tasks = || world.containers.iter().filter(|task| task.service.as_ref() == Some(id));
                 let has_successor = tasks().any(|task| !task.is_given_up);

@@ -42,10 +42,26 @@ pub(super) struct ModelService {
     pub(super) vip: IpAddr,
     pub(super) is_sticky: bool,
     published: u16,
+    pub(super) private: PrivatePort,
     /// The port at which the image listens, and to which the published port leads.
     target: u16,
     /// That of the specification to which a rollback returns.
     previous_target: u16,
+}
+
+/// How a service has the host port [`ModelService::private_number`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PrivatePort {
+    Closed,
+    Bound,
+    /// The number is among Docker's ports too, as only dockerd's own socket allows.
+    BoundAndListed,
+}
+
+impl ModelService {
+    pub(super) fn private_number(&self) -> u16 {
+        self.published + 1000
+    }
 }
 
 pub(super) struct ModelContainer {
@@ -88,7 +104,7 @@ impl fmt::Display for World {
     }
 }
 
-fn listed_network(id: &str, subnet: u8) -> SwarmNetwork {
+pub(super) fn listed_network(id: &str, subnet: u8) -> SwarmNetwork {
     let config = json!([{"Subnet": format!("10.{subnet}.0.0/24"), "Gateway": format!("10.{subnet}.0.1")}]);
     let network = json!({
         "Name": id, "Id": id, "Created": "", "Driver": SWARM_DRIVER, "Internal": false, "IPAM": {"Config": config},
@@ -107,14 +123,24 @@ fn listed_task(task: &ModelContainer) -> Option<SwarmTask> {
 }
 
 fn listed_service((id, service): (&String, &ModelService)) -> ListedService {
-    let labels = if service.is_sticky { json!({"vxmesh.affinity": "client-ip"}) } else { Value::Null };
+    let mut labels = if service.is_sticky { json!({"vxmesh.affinity": "client-ip"}) } else { Value::Null };
     let template = json!({"Networks": [{"Target": service.network}], "ContainerSpec": container_spec(service.target)});
     let vip = json!({"NetworkID": service.network, "Addr": format!("{}/24", service.vip)});
     let port = json!({"PublishedPort": service.published, "TargetPort": service.target, "PublishMode": "ingress"});
+
+    let mut ports = vec![port];
+    let number = service.private_number();
+    if service.private != PrivatePort::Closed {
+        labels["vxmesh.publish"] = json!(format!("127.0.0.1:{number}:1, tailscale0:{number}:2"));
+    }
+    if service.private == PrivatePort::BoundAndListed {
+        ports.push(json!({"PublishedPort": number, "TargetPort": 1, "PublishMode": "ingress"}));
+    }
+
     ListedService::read(&json!({
         "ID": id, "CreatedAt": "",
         "Spec": {"Name": id, "Labels": labels, "TaskTemplate": template},
-        "Endpoint": {"VirtualIPs": [vip], "Ports": [port]},
+        "Endpoint": {"VirtualIPs": [vip], "Ports": ports},
     }))
 }
 
@@ -385,6 +411,7 @@ impl World {
             vip: [10, subnet, 0, self.count].into(),
             is_sticky: self.below(2) == 0,
             published: 8000 + u16::from(self.count),
+            private: PrivatePort::Closed,
             target: 80,
             previous_target: 80,
         };
@@ -411,9 +438,12 @@ impl World {
 
     fn change_service(&mut self, swarm: usize) -> Option<String> {
         let id = self.pick(self.swarms[swarm].services.keys().cloned().collect())?;
-        if self.below(2) == 0 {
-            self.swarms[swarm].services.get_mut(&id)?.is_sticky ^= true;
-            return Some(format!("label {id}"));
+        if self.below(3) > 0 {
+            let private = self.pick(vec![PrivatePort::Closed, PrivatePort::Bound, PrivatePort::BoundAndListed])?;
+            let service = self.swarms[swarm].services.get_mut(&id)?;
+            service.is_sticky ^= true;
+            service.private = private;
+            return Some(format!("label {id} as {private:?}"));
         }
         self.swarms[swarm].services.remove(&id);
         self.stop(|container| container.service.as_ref() == Some(&id));
