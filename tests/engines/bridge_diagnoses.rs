@@ -2,6 +2,7 @@
 
 use crate::swarm::eventually;
 use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 #[track_caller]
 fn expect(host: &Host, line: &str, code: i32, words: &str) {
@@ -54,6 +55,8 @@ fn diagnoses_on_any_host_say_that_dockers_bridge_bypasses_vxmesh() {
     host.run("vxmesh service create api --network blue --publish 9090:8080");
     expect(&host, "explain --from-outside :8080", 0, "published (left-hand) port of *:9090");
 
+    a_note_names_the_containers_that_see_ipv6_clients_as_the_gateway(&underlay, &host);
+
     // Until a restart, later rules apply only to IPv6 egress and within the network.
     host.run("vxmesh policy deny both any; vxmesh policy deny --ingress both any");
     expect(&other, "policy check --ingress both 192.0.2.250:53/udp", 0, "restart the container");
@@ -66,4 +69,30 @@ fn diagnoses_on_any_host_say_that_dockers_bridge_bypasses_vxmesh() {
     expect(&other, "policy check new 192.0.2.1:81", 1, "is refused");
     assert!(!host.try_run("docker exec new busybox nc 192.0.2.1 81").status.success());
     assert!(!other.run("vxmesh policy suggest new 2>&1").contains("bridge"));
+}
+
+fn a_note_names_the_containers_that_see_ipv6_clients_as_the_gateway(underlay: &Underlay, host: &Host) {
+    let status = "vxmesh status | tr -s '\\n ' ' '";
+    let await_names =
+        |names: &str| eventually(host, &format!("{status} | grep 'ports of {names} appear as the gateway'"));
+    let run = "docker run -d --stop-signal KILL --network dual";
+
+    // Docker's list has had the port of `both`, but no IPv6 client can arrive yet.
+    host.run(&format!("! {status} | grep 'IPv6 clients'"));
+
+    // No label would help `web`, whose network has no IPv6, or `apart`, whose ports are on its own bridge.
+    host.run(&format!("{run} --name closed -p 0.0.0.0:8090:80 -p [::1]:8090:80 busybox web"));
+    host.run(&format!("docker network create own; {run} --name apart -p 8091:80 busybox web"));
+    host.run("docker network connect own apart");
+    host.run("ip address add 2001:db8::1/64 dev eth0 nodad");
+    underlay.run("ip address add 2001:db8::250/64 dev br0 nodad");
+    host.run(&format!("{run} --name gate -p 8092:80 busybox web"));
+    await_names("both, gate");
+
+    // Unlike `web`, this server listens on `::`.
+    host.run("docker rm -f gate closed apart");
+    host.run(&format!("{run} --name gate -p 8092:80 -l vxmesh.allow=any busybox httpd -f -h /www"));
+    let page = || underlay.run("curl -gs --max-time 2 [2001:db8::1]:8092/cgi-bin/page || true");
+    wait_until("the server sees the client's address", || page().contains("2001:db8::250"));
+    await_names("both");
 }

@@ -80,6 +80,24 @@ impl DaemonShared {
         notes.collect()
     }
 
+    /// The note of `status` on containers that see IPv6 clients as the bridge's gateway.
+    pub(in crate::daemon) fn hidden_clients_note(&self) -> Option<String> {
+        let state = self.lock();
+        // The list is as old as dockerd's last answer.
+        let running = state.containers_with_hidden_clients.iter().filter(|(id, _)| state.endpoint_here(id).is_some());
+        let names: Vec<&String> = running.map(|(_, name)| name).collect();
+        if names.is_empty() {
+            return None;
+        }
+
+        Some(format!(
+            "IPv6 clients of the published ports of {} appear as the gateway of Docker's bridge, a private address \
+             that servers may trust: to see their own addresses, let the server listen on :: and recreate the \
+             container with the label vxmesh.allow=any; to keep them out, publish on 0.0.0.0:PORT",
+            listed(names)
+        ))
+    }
+
     /// Answers [`PeerQuery::Bridged`].
     pub(in crate::daemon) fn bridged_here(&self) -> Vec<Id> {
         let node = &self.lock().node;

@@ -37,6 +37,7 @@ impl Control {
                 .chain(self.cpu_shortage.note())
                 .chain(self.lost_bridge_notes())
                 .chain(self.edge.other_family_notes())
+                .chain(self.hidden_clients_note())
                 .collect(),
             confinement: privileges::in_force(),
             settings: self.settings_in_force(),

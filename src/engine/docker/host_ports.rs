@@ -1,15 +1,22 @@
-//! Lets our containers reach the ports that Docker itself publishes on this host, as every machine outside can.
+//! Lets our containers reach the ports that Docker itself publishes on this host, as every machine outside can. Also
+//! finds the containers from which those ports hide the addresses of IPv6 clients.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::Protocol;
+use vxmesh_controlplane::tables::{Id, Protocol};
+use vxmesh_datapath::core::policy::is_public;
 
 use super::api::DockerApiError;
+use super::ids;
+use super::inspect::ContainerNetworkSettings;
+use super::reported::own_name;
 use super::state::DockerDriver;
+use crate::daemon::endpoints::engine::bridge_subnet::GATEWAY_BRIDGE;
 use crate::daemon::monitor::supervisor::Job;
 use crate::engine::containers::nullable;
 use crate::host::error::Error;
@@ -29,6 +36,12 @@ const HOST_PORTS_DELAY_FACTOR: u32 = 4;
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct RunningContainer {
+    #[serde(default)]
+    id: String,
+    #[serde(default, deserialize_with = "nullable")]
+    names: Vec<String>,
+    #[serde(default, deserialize_with = "nullable")]
+    network_settings: ContainerNetworkSettings,
     #[serde(default, deserialize_with = "nullable")]
     ports: Vec<ListedPort>,
 }
@@ -42,6 +55,24 @@ struct ListedPort {
     public_port: Option<u16>,
     #[serde(rename = "Type")]
     protocol: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedNetwork {
+    id: String,
+    name: String,
+    internal: bool,
+    #[serde(rename = "EnableIPv6")]
+    has_ipv6: bool,
+}
+
+impl RunningContainer {
+    /// Whether a port is published at a public IPv6 address, or at all IPv6 addresses.
+    fn publishes_for_ipv6(&self) -> bool {
+        let mut addresses = self.ports.iter().filter_map(ListedPort::on_host).map(|(at, _)| at.ip());
+        addresses.any(|ip| ip.is_ipv6() && (ip.is_unspecified() || is_public(ip)))
+    }
 }
 
 impl ListedPort {
@@ -75,5 +106,48 @@ async fn sync_ports(docker: &DockerDriver) -> Result<(), Error> {
     };
     let ports = listed.iter().flat_map(|container| &container.ports).filter_map(ListedPort::on_host).into_set();
     let control = docker.control.clone();
-    blocking(move || control.open_engine_ports(EnginePorts(ports))).await
+    blocking(move || control.open_engine_ports(EnginePorts(ports))).await?;
+
+    let containers = containers_with_hidden_clients(docker, &listed).await?;
+    docker.control.set_containers_with_hidden_clients(containers);
+    Ok(())
+}
+
+/// The names of the plain containers on dual-stack networks that see IPv6 clients as the bridge's gateway, by their
+/// endpoints there. docker-proxy forwards those clients by IPv4, because the bridge has no IPv6.
+async fn containers_with_hidden_clients(
+    docker: &DockerDriver,
+    listed: &[RunningContainer],
+) -> Result<BTreeMap<Id, String>, Error> {
+    let mut candidates = Vec::new();
+    for container in listed.iter().filter(|container| container.publishes_for_ipv6()) {
+        let mut endpoints = container.network_settings.networks.values().map(|joined| ids::endpoint(&joined.endpoint));
+        if let Some(endpoint) = endpoints.find(|id| docker.control.has_ipv6_beside_bridge(id)) {
+            candidates.push((endpoint, container));
+        }
+    }
+
+    let control = docker.control.clone();
+    if candidates.is_empty() || !blocking(move || control.has_public_ipv6()).await? {
+        return Ok(BTreeMap::new());
+    }
+
+    let networks: Vec<ListedNetwork> = match docker.api.get("/networks").await {
+        Err(DockerApiError::Away(..)) => Vec::new(),
+        networks => networks.map_err(|e| Error::Failed(e.to_string()))?,
+    };
+    // The user may have created the bridge with IPv6.
+    if !networks.iter().any(|network| network.name == GATEWAY_BRIDGE && !network.has_ipv6) {
+        return Ok(BTreeMap::new());
+    }
+
+    // A container with a gateway on another driver's network has its ports there, and a label would not move them.
+    let foreign = networks.iter().filter(|network| !network.internal && docker.find_network(&network.id).is_none());
+    let with_gateway = foreign.map(|network| &network.id).into_set();
+    candidates.retain(|(_, container)| {
+        container.network_settings.networks.values().all(|joined| !with_gateway.contains(&joined.network))
+    });
+
+    let name = |container: &RunningContainer| own_name(&container.names).unwrap_or(&container.id).to_owned();
+    Ok(candidates.into_iter().map(|(endpoint, container)| (endpoint, name(container))).into_map())
 }

@@ -36,11 +36,14 @@ struct ListedHostConfig {
     network_mode: String,
 }
 
+/// A listed container's own name. It also has a name below each container that links to it, such as `/web/db`.
+pub(super) fn own_name(names: &[String]) -> Option<&str> {
+    names.iter().map(|name| name.trim_start_matches('/')).find(|name| !name.contains('/'))
+}
+
 impl RunningContainer {
-    /// A container also has a name below each container that links to it, such as `/web/db`.
     fn name(&self) -> &str {
-        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
-        names.find(|name| !name.contains('/')).unwrap_or(&self.id)
+        own_name(&self.names).unwrap_or(&self.id)
     }
 
     /// The container of `--network container:NAME`, or else this one.

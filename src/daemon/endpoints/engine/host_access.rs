@@ -1,12 +1,14 @@
 //! What engines need to know and say about this host's own addresses and ports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use vxmesh_controlplane::tables::{Id, ListenSocket};
+use vxmesh_datapath::core::policy::is_public;
 
 use crate::daemon::Control;
 use crate::host::error::Error;
+use crate::host::net::netlink::Netlink;
 use crate::host::storage::engine_ports::EnginePorts;
 
 impl Control {
@@ -44,6 +46,28 @@ impl Control {
         self.lock().engine_ports = ports.clone();
         self.edge.reconcile();
         ports.save(&self.store)
+    }
+
+    /// Whether IPv6 clients from the internet can reach this host. Blocks.
+    pub(crate) fn has_public_ipv6(&self) -> Result<bool, Error> {
+        let addresses = self.own.run(|| Netlink::open()?.addresses())?;
+        Ok(addresses.iter().map(|address| address.net.addr()).any(|ip| ip.is_ipv6() && is_public(ip)))
+    }
+
+    /// Whether a local endpoint has left its ports to Docker's bridge, although it could get IPv6 clients itself. One
+    /// that has got rules since does not count: `status` already asks for its restart.
+    pub(crate) fn has_ipv6_beside_bridge(&self, id: &Id) -> bool {
+        let node = &self.lock().node;
+        let Some((endpoint, attachment)) = node.tables.get_endpoint(id).zip(node.attachments.get(id)) else {
+            return false;
+        };
+        let has_ipv6 = endpoint.addresses.iter().any(IpAddr::is_ipv6);
+        attachment.engine_bridge && has_ipv6 && node.has_egress(endpoint) && !node.tables.has_rules(endpoint)
+    }
+
+    /// Records, for `status`, the containers that see IPv6 clients as the gateway of Docker's bridge.
+    pub(crate) fn set_containers_with_hidden_clients(&self, names: BTreeMap<Id, String>) {
+        self.lock().containers_with_hidden_clients = names;
     }
 
     /// The sockets of this host's published ports, each with its port in the containers. Blocks.

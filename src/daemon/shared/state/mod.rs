@@ -130,6 +130,8 @@ pub(in crate::daemon) struct DaemonState {
     /// `allow-privileged-ports`, as of the last SIGHUP.
     pub(in crate::daemon) allow_privileged_ports: Vec<IpNet>,
     pub(in crate::daemon) engine_ports: EnginePorts,
+    /// The names of the containers that see IPv6 clients as the gateway of Docker's bridge, by one endpoint of each.
+    pub(in crate::daemon) containers_with_hidden_clients: BTreeMap<Id, String>,
     /// `log-level`, as of the last SIGHUP.
     pub(in crate::daemon) log_level: LogLevel,
     /// `uplink`, as of the last SIGHUP.
@@ -175,6 +177,7 @@ impl DaemonState {
             allow_egress: options.allow_egress.clone(),
             allow_privileged_ports: options.allow_privileged_ports.clone(),
             engine_ports,
+            containers_with_hidden_clients: BTreeMap::new(),
             log_level: options.log_level,
             uplink: options.uplink,
             config_file: None,
