@@ -48,7 +48,7 @@ pub struct Network {
     pub labels: BTreeMap<String, String>,
     /// The hosts with endpoints on this network, and its foreign VTEPs.
     pub peers: Vec<NetworkVtep>,
-    /// Anything that may need attention, one sentence each. Only returned on creation.
+    /// Anything that may need attention, one sentence each. Only returned on creation and after an update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

@@ -59,6 +59,8 @@ pub(crate) enum PeerQuery {
     Bridged,
     /// Returns those of the receiver's `endpoints` whose containers lack their link-local IPv6 address.
     WithoutLinkLocal { endpoints: Vec<Id> },
+    /// Returns whether the receiver's daemon serves Docker.
+    ServesDocker,
 }
 
 /// How the receiver of [`PeerQuery::Underlay`] sees the path.

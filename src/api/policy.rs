@@ -172,6 +172,10 @@ pub struct PolicySuggestions {
 pub struct NetworkWithRules {
     /// The network.
     pub network: NewNetwork,
+    /// Whether the network gets both address families. If it names no IPv4 subnet, the daemon chooses one. If it names
+    /// no IPv6 subnet, it gets a unique local /64.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ipv6: bool,
     /// The rules, enforced from each container's first packet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<RuleSpec>,

@@ -46,7 +46,17 @@ impl Client {
         if rules.is_empty() {
             return self.create_network(request);
         }
-        let request = api::NetworkWithRules { network: request.clone(), rules: rules.to_vec() };
+        let request = api::NetworkWithRules { network: request.clone(), rules: rules.to_vec(), ipv6: false };
+        self.post(&path(&["policy", "networks"]), &request).map_err(ClientError::of)
+    }
+
+    /// As [`Client::create_network_with_rules`], with both address families. Needs a daemon of version 0.10.
+    pub(crate) fn create_dual_stack_network(
+        &self,
+        request: &api::NetworkCreate,
+        rules: &[api::RuleSpec],
+    ) -> Result<api::Network, ClientError> {
+        let request = api::NetworkWithRules { network: request.clone(), rules: rules.to_vec(), ipv6: true };
         self.post(&path(&["policy", "networks"]), &request).map_err(ClientError::of)
     }
 

@@ -6,23 +6,34 @@ use vxmesh_controlplane::cluster::allocate::unique_local_subnet;
 use vxmesh_controlplane::tables::Id;
 
 use crate::api::{self, NetworkCreate, NetworkUpdate};
-use crate::client::Client;
+use crate::client::{Client, ClientError};
 
 /// Creates a dual-stack network, for `--ipv6`. If `request` has no IPv4 subnet, the daemon chooses one. If it has no
 /// IPv6 subnet, the network gets a unique local /64.
-pub(crate) fn create(
-    daemon: &Client,
-    mut request: NetworkCreate,
-    rules: &[api::RuleSpec],
-) -> anyhow::Result<api::Network> {
+pub(crate) fn create(daemon: &Client, request: NetworkCreate, rules: &[api::RuleSpec]) -> anyhow::Result<api::Network> {
     let has_ipv4 = request.subnets.iter().any(|net| net.addr().is_ipv4());
     let has_ipv6 = request.subnets.iter().any(|net| net.addr().is_ipv6());
     if has_ipv4 && has_ipv6 {
         return Ok(daemon.create_network_with_rules(&request, rules)?);
     }
 
-    // The daemon chooses an IPv4 subnet only for a request without any subnet. So create the network without IPv6, and
-    // add IPv6 by an update.
+    match daemon.create_dual_stack_network(&request, rules) {
+        Err(ClientError::Unknown(_)) => create_in_two_steps(daemon, request, rules),
+        // The daemon's version may be unknown, or a development build's may equal ours.
+        Err(error) if error.code() == Some(api::ErrorCode::UnknownRequest) => {
+            create_in_two_steps(daemon, request, rules)
+        }
+        created => Ok(created?),
+    }
+}
+
+/// For a daemon before 0.10, which chooses an IPv4 subnet only for a request without any subnet. Docker is likely to
+/// get the network between the two steps, and so without IPv6.
+fn create_in_two_steps(
+    daemon: &Client,
+    mut request: NetworkCreate,
+    rules: &[api::RuleSpec],
+) -> anyhow::Result<api::Network> {
     let (ipv6_subnets, ipv4_subnets) = request.subnets.drain(..).partition(|net| net.addr().is_ipv6());
     let (ipv6_gateways, ipv4_gateways) = request.gateways.drain(..).partition(IpAddr::is_ipv6);
     request.subnets = ipv4_subnets;

@@ -27,9 +27,22 @@ fn driver_and_attachable_change_nothing() {
 
 #[test]
 fn ipv6_adds_a_subnet_of_its_own() {
-    let (_, requests) = ask("network create --ipv6 web", [network("web"), network("web")]);
-    assert_eq!(requests[0].body, json!({"name": "web"}));
-    assert_eq!(requests[1].body, json!({"subnets_add": ["fd01:2345:6789:abcd::/64"]}));
+    let (_, requests) = ask("network create --ipv6 web", [network("web")]);
+    assert_eq!(requests[0].body, json!({"network": {"name": "web"}, "ipv6": true}));
+}
+
+#[test]
+fn ipv6_takes_two_steps_with_an_older_daemon() {
+    // Version 0.2 lacks the route, and 0.9 the field.
+    for (status, message) in [(404, "there is nothing at /v1/policy/networks"), (400, "unknown field `ipv6`")] {
+        let (refusal, version) = ((status, json!({ "message": message })), (200, json!({ "version": "0.2.0" })));
+        let daemon = FakeDaemon::start([refusal, version, (201, network("web")), (200, network("web"))]);
+        ok(&run_at(&daemon, &["network", "create", "--ipv6", "web"]));
+
+        let requests = daemon.requests();
+        assert_eq!(requests[2].body, json!({"name": "web"}));
+        assert_eq!(requests[3].body, json!({"subnets_add": ["fd01:2345:6789:abcd::/64"]}));
+    }
 }
 
 #[test]

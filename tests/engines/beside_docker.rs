@@ -22,6 +22,14 @@ networks:
       com.docker.network.bridge.enable_icc: 'true'
 ";
 
+const DUAL_STACK_COMPOSE: &str = "\
+version: '2.4'
+services:
+  NAME: {image: busybox, command: web}
+networks:
+  default: {driver: vxmesh, ipam: {driver: vxmesh}, enable_ipv6: true}
+";
+
 /// A resolver outside the cluster, for queries without EDNS. It knows one name.
 pub(crate) const RESOLVER: &str = r#"
 import socket, sys
@@ -80,6 +88,25 @@ fn without_swarm_routes_names_and_compose_files_work_as_on_dockers_networks() {
     });
     names_follow_a_rename(a, b);
     a_compose_file_for_dockers_drivers_works(a, b);
+    automatic_ipv6_subnets_reach_docker(a, b);
+}
+
+fn automatic_ipv6_subnets_reach_docker(a: &Host, b: &Host) {
+    b.run("vxmesh network create --ipv6 green");
+    for host in [a, b] {
+        eventually(host, "docker network inspect green");
+        assert_eq!(host.run("docker network inspect --format '{{.EnableIPv6}} {{len .IPAM.Config}}' green"), "true 2");
+    }
+    let said = a.run("vxmesh network update green --subnet 10.63.0.0/24 2>&1");
+    assert!(said.contains("Docker cannot add a subnet") && said.contains("10.63.0.0/24"), "{said}");
+
+    for (host, name) in [(b, "back"), (a, "front")] {
+        let file = DUAL_STACK_COMPOSE.replace("NAME", name);
+        host.run(&format!("mkdir /run/dual; cat >/run/dual/docker-compose.yml <<'END'\n{file}END"));
+        host.run(&format!("cd /run/dual; {} up -d", host.compose()));
+        eventually(a, "docker network inspect dual_default");
+    }
+    eventually(a, "docker exec $(docker ps --quiet --filter name=dual.front) ping -6 -c 1 -w 5 back");
 }
 
 /// Leaves the container `box`, on `blue` and on a bridge of Docker.

@@ -150,7 +150,8 @@ pub(in crate::cli) struct NetworkCreateArgs {
 ///
 /// Running containers keep their addresses and reach new subnets through the gateway. New containers get an address
 /// from an added subnet when the first subnet is full, or on request with `--ip`. Concurrent updates from different
-/// hosts are merged. If two updates conflict, the same update wins everywhere. Prints the network's name.
+/// hosts are merged. If two updates conflict, the same update wins everywhere. Docker's containers get no addresses
+/// from an added subnet. Prints the network's name.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -241,6 +242,7 @@ impl NetworkUpdateArgs {
             true => client.network(&self.network)?,
             false => client.update_network(&self.network, &request)?,
         };
+        output::report("warning", &network.warnings);
         if changes_rules {
             policy::change(client, &api::PolicyChange { subject: Some(format!("network:{}", network.id)), ..rules })?;
         }

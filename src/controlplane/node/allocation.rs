@@ -9,13 +9,16 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::wire::vxlan::Vni;
 
 use super::{IpamError, IpamResult, NodeState};
-use crate::cluster::allocate::IpamView;
+use crate::cluster::allocate::{IpamView, subnets_to_own, unique_local_subnet};
 use crate::cluster::entry::IpamResource;
 use crate::cluster::owned::NumberRange;
 use crate::tables::{AddressAllocator, EndpointRecord, Id, NetworkRecord, NewNetwork, Refusal, shell_word};
 
 /// How long an address stays reserved for an endpoint that an engine is about to create.
 const ADDRESS_RESERVATION_TIME: Duration = Duration::from_secs(60);
+
+/// Beyond this, the oldest drawn subnet is forgotten: an engine does not always go on to create its network.
+const MAX_DRAWN_SUBNETS: usize = 64;
 
 /// Swarm's default address pool, which is also ours.
 const SWARM_DEFAULT_POOL: IpNet = within_10(0, 8);
@@ -102,10 +105,41 @@ impl NodeState {
         }
     }
 
-    /// Chooses the VNI and the subnets of a new network.
+    /// Completes the request for a dual-stack network whose id will be made from `seed`. An automatic IPv4 subnet
+    /// overlaps none of `taken`.
+    pub fn with_both_families(
+        &self,
+        now: Now,
+        new: &NewNetwork,
+        seed: [u8; 32],
+        taken: &[IpNet],
+    ) -> IpamResult<NewNetwork> {
+        let mut new = new.clone();
+        if !new.subnets.iter().any(|net| net.addr().is_ipv4()) {
+            new.subnets.insert(0, self.find_subnet(now, taken)?);
+        }
+        if !new.subnets.iter().any(|net| net.addr().is_ipv6()) {
+            new.subnets.push(unique_local_subnet(&Id::of_network(seed, new.encrypted())));
+        }
+        Ok(new)
+    }
+
+    /// Chooses an IPv6 subnet for a network that an engine is about to create here, and whose id is not known yet.
+    /// It is as random as one that comes from an id, so this node need not own it either.
+    pub fn draw_ipv6_subnet(&mut self, random: [u8; 32]) -> IpNet {
+        let subnet = unique_local_subnet(&Id(random));
+        if self.drawn_subnets.len() >= MAX_DRAWN_SUBNETS {
+            self.drawn_subnets.remove(0);
+        }
+        self.drawn_subnets.push(subnet);
+        subnet
+    }
+
+    /// Chooses the VNI and the subnets of the new network `id`.
     pub(super) fn choose_for_network(
         &self,
         now: Now,
+        id: &Id,
         new: &NewNetwork,
         routes: &[IpNet],
     ) -> IpamResult<(NewNetwork, Vni)> {
@@ -120,7 +154,9 @@ impl NodeState {
             }
             None => vnis.vni()?,
         };
-        self.claim_subnets(now, &new.subnets)?;
+        let mut named = subnets_to_own(id, &new.subnets);
+        named.retain(|subnet| !self.drawn_subnets.contains(subnet));
+        self.claim_subnets(now, &named)?;
         if new.subnets.is_empty() {
             new.subnets = vec![self.find_subnet(now, routes)?];
         }
@@ -136,23 +172,36 @@ impl NodeState {
         Ok(())
     }
 
-    /// Chooses the addresses of a new endpoint: those asked for, and the lowest free one for each other family.
-    pub(super) fn choose_addresses(
+    /// Fails unless a new endpoint can have the addresses that it has asked for.
+    pub(super) fn claim_addresses(
         &self,
         now: Now,
         network: &NetworkRecord,
         asked: &[IpAddr],
         held_by_orphans: &[IpAddr],
-    ) -> IpamResult<Vec<IpAddr>> {
+    ) -> IpamResult<()> {
         self.tables.check_addresses(network, asked)?;
-        let mut ips = asked.to_vec();
         if network.allocator == AddressAllocator::Engine {
-            return Ok(ips);
+            return Ok(());
         }
         for ip in asked.iter().filter(|ip| !held_by_orphans.contains(ip)) {
             if let Some(index) = network.pools.iter().position(|p| p.net.contains(ip)) {
                 self.claim_address(now, network, index, *ip)?;
             }
+        }
+        Ok(())
+    }
+
+    /// The addresses of a new endpoint: those `asked` for, and the lowest free one for each other family.
+    pub(super) fn choose_addresses(
+        &self,
+        now: Now,
+        network: &NetworkRecord,
+        asked: &[IpAddr],
+    ) -> IpamResult<Vec<IpAddr>> {
+        let mut ips = asked.to_vec();
+        if network.allocator == AddressAllocator::Engine {
+            return Ok(ips);
         }
         for ipv4 in [true, false] {
             if !ips.iter().any(|ip| ip.is_ipv4() == ipv4) {

@@ -32,7 +32,12 @@ impl NodeState {
         // of: orphans. A container that is attached again gets the addresses of its orphan.
         let held_by_orphans = self.addresses_of_replaced_orphans(&network, new);
         let asked = if new.ips.is_empty() { &held_by_orphans } else { &new.ips };
-        let ips = self.choose_addresses(now, &network, asked, &held_by_orphans)?;
+        self.claim_addresses(now, &network, asked, &held_by_orphans)?;
+
+        // An engine configures only the addresses that it has asked for, and does not know a subnet that was added
+        // later. Clients would be sent to an address that the container lacks.
+        let is_complete = attachment.engine && !asked.is_empty();
+        let ips = if is_complete { asked.clone() } else { self.choose_addresses(now, &network, asked)? };
 
         let new = NewEndpoint { ips, ..new.clone() };
         let endpoint = self.tables.add_endpoint(&network.id, new, *id, created)?;

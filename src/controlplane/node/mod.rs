@@ -133,6 +133,8 @@ pub struct NodeState {
     rules: RuleFollower,
     /// The running command has asked its peers for VNIs or subnets in vain.
     must_use_own_ranges: bool,
+    /// The results of [`NodeState::draw_ipv6_subnet`] that no network has yet.
+    drawn_subnets: Vec<ipnet::IpNet>,
     /// The undo log of the current change.
     before: UndoLog,
     /// Records that have changed, without the cluster's entries.
@@ -186,6 +188,7 @@ impl NodeState {
             remote_nodes: BTreeMap::new(),
             endpoint_owners: EndpointOwners::default(),
             must_use_own_ranges: false,
+            drawn_subnets: Vec::new(),
             attachments,
             departed: BTreeMap::new(),
             parked: ParkedTable::default(),

@@ -46,8 +46,9 @@ impl NodeState {
         routes: &[IpNet],
     ) -> IpamResult<NetworkRecord> {
         self.tables.check_network(new, routes)?;
-        let (new, vni) = self.choose_for_network(now, new, routes)?;
+        let (new, vni) = self.choose_for_network(now, &Id::of_network(seed, new.encrypted()), new, routes)?;
         let network = self.tables.create_network(new, vni, seed, created, routes)?;
+        self.drawn_subnets.retain(|subnet| network.pool_of(subnet.addr()).is_none());
         records::write_network(&mut self.machine, now, &network);
         Ok(network)
     }

@@ -37,6 +37,7 @@ impl Control {
         let answer = match query {
             // Diagnosis.
             PeerQuery::Problems => self.own_problems().await.and_then(json),
+            PeerQuery::ServesDocker => json(self.options.docker.is_some()),
             PeerQuery::Bridged => json(self.bridged_here()),
             PeerQuery::WithoutLinkLocal { endpoints } => {
                 blocking(move || json(control.without_link_local_here(&endpoints))).await

@@ -101,16 +101,16 @@ impl Control {
     /// batch is a single step, or several `CreateService` steps that are committed together, so its first step tells
     /// its kind. Each step comes with the name of its object, which is not used here.
     ///
-    /// Returns the warning about a new network's subnet, if any.
+    /// Returns the warning about a network's new subnet, if any.
     fn run_batch(&self, batch: &[(String, ManifestStep)]) -> Result<Option<String>, Error> {
         let Some((_, first)) = batch.first() else { return Ok(None) };
         match first.clone() {
             ManifestStep::CreateNetwork(network, rules) => {
-                let (_, warning) = self.create_seeded_network(&NetworkWithRules { network, rules })?;
+                let (_, warning) = self.create_seeded_network(&NetworkWithRules { network, rules, ipv6: false })?;
                 return Ok(warning);
             }
             ManifestStep::UpdateNetwork(id, update) => {
-                self.update_network(&id.to_string(), &update)?;
+                return Ok(self.update_network(&id.to_string(), &update)?.warnings.pop());
             }
             ManifestStep::RemoveNetwork(id) => self.remove_network(&id.to_string())?,
 

@@ -1,19 +1,25 @@
 //! Creates, updates, lists and removes networks and their foreign VTEPs.
 
 use std::net::IpAddr;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use ipnet::IpNet;
+use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::OrderBy;
-use vxmesh_controlplane::tables::{NetworkRecord, NewNetwork};
+use vxmesh_controlplane::tables::{NetworkRecord, NewNetwork, listed};
 use vxmesh_datapath::core::policy::Subject;
 
 use super::view;
 use crate::api;
 use crate::daemon::Control;
 use crate::daemon::cluster::bootstrap::check_settled;
+use crate::daemon::shared::fan_out::fan_out;
+use crate::daemon::shared::peer_query::PeerQuery;
 use crate::daemon::shared::state::random;
 use crate::host::error::Error;
+
+/// How long an update waits to hear which hosts serve Docker. It is done by then, and only a warning is at stake.
+const DOCKER_HOSTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Control {
     /// All networks, by name.
@@ -32,7 +38,7 @@ impl Control {
     }
 
     pub fn create_network(&self, request: api::NetworkCreate) -> Result<api::Network, Error> {
-        self.create_ruled_network(&api::NetworkWithRules { network: request, rules: Vec::new() })
+        self.create_ruled_network(&api::NetworkWithRules { network: request, ..Default::default() })
     }
 
     pub(in crate::daemon) fn create_ruled_network(
@@ -52,7 +58,7 @@ impl Control {
     ) -> Result<(NetworkRecord, Option<String>), Error> {
         let random = random()?;
         let seed = self.lock().node.network_seed(&request.network, random);
-        self.create_network_and_warn(&request.network, seed, &request.rules)
+        self.create_network_and_warn(request, seed)
     }
 
     /// Creates a network whose id is derived from `seed`.
@@ -62,24 +68,35 @@ impl Control {
         seed: [u8; 32],
         rules: &[api::RuleSpec],
     ) -> Result<NetworkRecord, Error> {
-        let (network, _) = self.create_network_and_warn(new, seed, rules)?;
+        let request = api::NetworkWithRules { network: new.clone(), rules: rules.to_vec(), ipv6: false };
+        let (network, _) = self.create_network_and_warn(&request, seed)?;
         self.log_notes_on_specs(&Subject::Network(network.id), rules);
         Ok(network)
     }
 
     fn create_network_and_warn(
         &self,
-        new: &NewNetwork,
+        request: &api::NetworkWithRules,
         seed: [u8; 32],
-        rules: &[api::RuleSpec],
     ) -> Result<(NetworkRecord, Option<String>), Error> {
+        let api::NetworkWithRules { network: new, rules, ipv6 } = request;
         check_settled(&self.lock())?;
 
         let created = SystemTime::now();
         let create = |routes: &[IpNet]| {
-            self.decide(|node, now| node.create_network_with_rules(now, new, seed, created, routes, rules))
+            if !ipv6 {
+                return self.decide(|node, now| node.create_network_with_rules(now, new, seed, created, routes, rules));
+            }
+            // In one change, because Docker gets the network at once, and cannot add a subnet later.
+            let own_routes = self.host_routes()?;
+            self.decide(|node, now| {
+                node.tables.check_network(new, &own_routes)?;
+                let new = node.with_both_families(now, new, seed, routes)?;
+                node.create_network_with_rules(now, &new, seed, created, &own_routes, rules)
+            })
         };
-        let (network, warning) = match new.subnets.is_empty() {
+        let has_ipv4 = new.subnets.iter().any(|net| net.addr().is_ipv4());
+        let (network, warning) = match new.subnets.is_empty() || (*ipv6 && !has_ipv4) {
             true => self.choose_subnet(create)?,
             false => (create(&self.host_routes()?).map_err(|e| self.blame_docker_bridge(e, &new.subnets))?, None),
         };
@@ -100,7 +117,43 @@ impl Control {
         let network = updated.map_err(|e| self.blame_docker_bridge(e, &update.subnets_add))?;
         self.sandboxes.sync();
         tracing::info!(network = network.name, "network changed");
-        Ok(view::network(self, &self.lock(), &network))
+
+        let warnings = Vec::from_iter(self.warning_on_docker(&network, &update.subnets_add));
+        Ok(api::Network { warnings, ..view::network(self, &self.lock(), &network) })
+    }
+
+    /// Names the hosts whose Docker does not get the subnets that were `added` to a network. Blocks.
+    fn warning_on_docker(&self, network: &NetworkRecord, added: &[IpNet]) -> Option<String> {
+        if added.is_empty() {
+            return None;
+        }
+        let hosts = self.docker_hosts();
+        if hosts.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "Docker cannot add a subnet to a network that it already has, so its containers on {} get no address in \
+             {}: if they need one, remove network {} and create it with all its subnets",
+            listed(hosts),
+            listed(added.iter().map(IpNet::to_string)),
+            network.name
+        ))
+    }
+
+    /// The names of the hosts that serve Docker. Those that are down or too old to tell are left out. Blocks.
+    fn docker_hosts(&self) -> Vec<String> {
+        let others: Vec<(NodeId, String)> = {
+            let machine = &self.lock().node.machine;
+            machine.replica().others().map(|host| (host, machine.name_of(&host))).collect()
+        };
+        let query = PeerQuery::ServesDocker;
+        let queries: Vec<_> = others.iter().map(|(host, _)| self.query_peer::<bool>(host, &query)).collect();
+        let timeout = DOCKER_HOSTS_TIMEOUT + self.max_request_slack();
+        let answers = if queries.is_empty() { Vec::new() } else { self.runtime.block_on(fan_out(queries, timeout)) };
+
+        let serving = others.iter().zip(answers).filter(|(_, answer)| matches!(answer, Some(Ok(true))));
+        let own = self.options.docker.as_ref().map(|_| self.options.name.clone());
+        serving.map(|((_, name), _)| name.clone()).chain(own).collect()
     }
 
     /// Removes a network that is not in use.

@@ -36,6 +36,7 @@ pub use self::gateway::HostPortRequest;
 use crate::api;
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::{ProblemSource, codes};
+use crate::daemon::shared::state::random;
 use crate::host::error::Error;
 use crate::host::net::netlink::{InterfaceSetup, Netlink};
 use crate::host::sandbox::interface::{OpenedTap, one_per_family, open_tap, own_link};
@@ -190,6 +191,12 @@ impl Control {
             })
         });
         chosen.map(|(subnet, _)| subnet)
+    }
+
+    /// IPAM: picks a unique local /64 for a network that the engine is about to create.
+    pub(crate) fn draw_ipv6_subnet(&self) -> Result<IpNet, Error> {
+        let random = random()?;
+        Ok(self.lock().node.draw_ipv6_subnet(random))
     }
 
     /// IPAM: reserves an address in `pool` for an endpoint that the engine is about to create.

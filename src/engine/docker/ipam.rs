@@ -51,10 +51,11 @@ impl DockerDriver {
     /// that the user has given, or else a free one. The request has no network name.
     fn request_pool(&self, request: &IpamPoolRequest) -> Result<Value, Error> {
         let pool = match request.pool.as_str() {
-            "" if request.ipv6 => {
-                return Err(Error::invalid(
-                    "vxmesh cannot allocate an IPv6 subnet automatically: choose one with --subnet",
-                ));
+            "" if request.sub_pool.is_empty() && request.ipv6 => {
+                self.known().user_created_at = Some(Instant::now());
+                let net = self.control.draw_ipv6_subnet()?;
+                self.pending_pools.add(PendingPool { net, range: None, is_named: false });
+                net
             }
             "" if request.sub_pool.is_empty() => {
                 self.known().user_created_at = Some(Instant::now());

@@ -110,8 +110,8 @@ pub fn unique_local_subnet(network: &Id) -> IpNet {
     Ipv6Net::new_assert(Ipv6Addr::from(address), 64).into()
 }
 
-/// Those of the subnets `added` to a network that the node must own. No other network gets this one's
-/// [`unique_local_subnet`], so it can be added while the owner of the IPv6 ranges is away.
+/// Those of the subnets `added` to a network, or given to a new one, that the node must own. No other network gets
+/// this one's [`unique_local_subnet`], so it can be used while the owner of the IPv6 ranges is away.
 pub(crate) fn subnets_to_own(network: &Id, added: &[IpNet]) -> Vec<IpNet> {
     added.iter().copied().filter(|subnet| *subnet != unique_local_subnet(network)).collect()
 }

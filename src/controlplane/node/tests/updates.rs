@@ -228,3 +228,44 @@ fn only_the_ipv6_subnet_from_a_networks_own_id_needs_no_owner() {
     sync(&mut hosts);
     assert_eq!(owners(&hosts[0], network)[&own.to_string()], hosts[1].machine.own().name);
 }
+
+#[test]
+fn a_new_networks_automatic_ipv6_subnet_needs_no_owner() {
+    let (mut hosts, _) = shop();
+    let drawn = hosts[1].draw_ipv6_subnet([9; 32]);
+    let [own, named] = [3, 8].map(|byte| unique_local_subnet(&Id([byte; 32])));
+
+    for (byte, subnet, needs_owner) in [(3, own, false), (4, drawn, false), (5, named, true)] {
+        let new = NewNetwork { name: format!("net{byte}"), subnets: vec![subnet], ..NewNetwork::default() };
+        let create = |host: &mut NodeState, now| host.create_network(now, &new, [byte; 32], CREATED, &[]);
+        let mut allocation = Allocation::new(create);
+        while let AllocationStep::Ask(call) = allocation.next(&mut hosts[1], NOW).unwrap() {
+            let asker = hosts[1].machine.me();
+            let answer = hosts[0].machine.request(NOW, asker, call.request);
+            allocation.answered(&mut hosts[1], NOW, Ok(answer));
+        }
+
+        let ranges = hosts[1].machine.view(NOW, crate::cluster::entry::IpamResource::Ipv6).owned_ranges;
+        let is_owned = ranges.get(&hosts[1].machine.me()).is_some_and(|own| own.ranges.covers(subnet.into()));
+        assert_eq!(is_owned, needs_owner, "{subnet}");
+    }
+}
+
+#[test]
+fn an_engines_endpoint_gets_no_address_in_a_subnet_that_the_engine_does_not_know() {
+    let (mut hosts, network) = shop();
+    let host = &mut hosts[0];
+    let update = NetworkUpdate { subnets_add: vec![unique_local_subnet(&network)], ..NetworkUpdate::default() };
+    decide(host, |host, now| host.update_network(now, &network, &update, &[]));
+    let pool = host.tables.get_network(&network).unwrap().pools[0].net;
+
+    for (number, engine, families) in [(101, true, 1), (102, false, 2)] {
+        let ip = decide(host, |host, now| host.reserve_address(now, pool, None));
+        host.release_address(ip);
+        let new = NewEndpoint { name: Some(format!("box{number}")), ips: vec![ip], ..NewEndpoint::default() };
+        let interface = Attachment { engine, ..attachment(&format!("eth{number}")) };
+        let endpoint =
+            decide(host, |host, now| host.attach(now, &network, &new, &Id([number; 32]), &interface, CREATED));
+        assert_eq!(endpoint.addresses.len(), families);
+    }
+}

@@ -290,6 +290,31 @@ async fn no_container_lands_on_a_strangers_network_or_escapes_a_rule() {
 }
 
 #[tokio::test]
+async fn a_recreated_network_with_an_automatic_ipv6_subnet_has_the_clusters_addresses() {
+    for subnet in [SHOP_SUBNET, AUTOMATIC] {
+        with_host(move |host| {
+            let ipv6: IpNet = "fd00:201::/64".parse().unwrap();
+            let update = crate::api::NetworkUpdate { subnets_add: vec![ipv6], ..Default::default() };
+            host.docker.control.update_network("shop", &update).unwrap();
+
+            let requests = [json!({ "Pool": subnet }), json!({ "V6": true })];
+            let pools = requests.map(|request| host.call("IpamDriver.RequestPool", &request).unwrap()["Pool"].take());
+            let [v4, v6] = pools.clone().map(|pool| json!([{ "AddressSpace": "vxmesh", "Pool": pool }]));
+            host.call("NetworkDriver.CreateNetwork", &json!({ "NetworkID": NEW, "IPv4Data": v4, "IPv6Data": v6 }))
+                .unwrap();
+            host.lists.lock().unwrap().networks.push(json!({
+                "Name": "shop", "Id": NEW, "Labels": { COMPOSE_PROJECT_LABEL: "shop" },
+                "IPAM": { "Config": [{ "Subnet": pools[0] }, { "Subnet": pools[1] }] },
+            }));
+
+            let endpoint = host.start_container(&pools[1]).unwrap();
+            assert!(endpoint.network == host.shop && ipv6.contains(&endpoint.addresses[0]), "{endpoint:?}");
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn the_option_for_ipv6_must_agree_with_the_subnets() {
     for (value, is_accepted) in [("false", true), ("true", false)] {
         with_host(move |host| {
