@@ -82,6 +82,16 @@ pub(crate) struct ListeningSocket {
     pub(crate) queue: Option<SocketQueue>,
 }
 
+impl ListeningSocket {
+    /// Whether it is bound to `to`, or to a wildcard address that covers it.
+    pub(crate) fn accepts(&self, to: SocketAddr) -> bool {
+        let is_dual_stack = self.at.is_ipv6() && self.is_v6_only != Some(true);
+        let has_family = self.at.is_ipv6() == to.is_ipv6() || is_dual_stack;
+        let has_address = self.at.ip() == to.ip() || self.at.ip().is_unspecified() && has_family;
+        self.at.port() == to.port() && has_address
+    }
+}
+
 impl From<SocketAddr> for ListeningSocket {
     fn from(at: SocketAddr) -> ListeningSocket {
         ListeningSocket { at, is_v6_only: None, queue: None }

@@ -1,5 +1,5 @@
-//! Reads a container's interfaces, routes, sockets and counters from its kernel, for `vxmesh explain`. Use it on a
-//! thread in the container's namespace.
+//! Reads a container's interfaces, routes, sockets and counters from its kernel, for `explain` and `status`. Use it on
+//! a thread in the container's namespace.
 
 use std::fs;
 use std::net::IpAddr;
@@ -96,11 +96,7 @@ impl ContainerKernel {
         (port, protocol): (u16, Protocol),
         clients: &[IpAddr],
     ) -> Result<ContainerState, Error> {
-        let mut listeners = match sock_diag::listeners(protocol) {
-            Ok(listeners) => listeners,
-            // Fall back to /proc/net, which lacks the backlog and IPV6_V6ONLY.
-            Err(_) => sockets::listening_here(protocol)?.into_iter().map(ListeningSocket::from).collect(),
-        };
+        let mut listeners = listeners(protocol)?;
         listeners.order_by_key(|socket| (socket.at.port() != port, socket.at));
         listeners.truncate(MAX_REPORTED_LISTENERS);
 
@@ -119,6 +115,20 @@ impl ContainerKernel {
             held_back: None,
         })
     }
+}
+
+/// The container's listening sockets, up to a bound.
+fn listeners(protocol: Protocol) -> Result<Vec<ListeningSocket>, Error> {
+    match sock_diag::listeners(protocol) {
+        Ok(listeners) => Ok(listeners),
+        // Fall back to /proc/net, which lacks the backlog and IPV6_V6ONLY.
+        Err(_) => Ok(sockets::listening_here(protocol)?.into_iter().map(ListeningSocket::from).collect()),
+    }
+}
+
+/// The container's listening sockets. `None` if there are too many to know them all.
+pub(crate) fn all_listeners(protocol: Protocol) -> Result<Option<Vec<ListeningSocket>>, Error> {
+    Ok(Some(listeners(protocol)?).filter(|all| all.len() < sock_diag::MAX_DIAG_SOCKETS))
 }
 
 /// The endpoint whose interface has lost its address and has a packet socket, as gVisor leaves it. Each endpoint comes

@@ -11,7 +11,7 @@ use crate::api::probe::{ListeningSocket, SocketQueue};
 use crate::host::net::netlink::socket;
 
 /// A container can open any number of sockets.
-const MAX_DIAG_SOCKETS: usize = 10_000;
+pub(super) const MAX_DIAG_SOCKETS: usize = 10_000;
 
 /// The TCP listeners or unconnected UDP sockets of the calling thread's namespace. Fails on a kernel without the
 /// modules `tcp_diag` or `udp_diag`.

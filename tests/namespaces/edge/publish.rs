@@ -10,6 +10,7 @@ use support::fabric::Fabric;
 use support::lab::UNDERLAY;
 use support::netns::Netns;
 use support::pages::{Load, Page, calls};
+use support::problems::{wait_named, wait_over};
 use support::{SHORT_WAIT, holds_within, root, wait_until};
 
 fn at(host: u8, port: u16) -> SocketAddr {
@@ -150,6 +151,31 @@ fn a_port_answers_on_a_network_without_the_default_route() {
     assert!(container.ip("route show default").contains("dev eth0"));
     lab.hosts[0].ok("detach second --drain 0");
     assert_eq!(rules(), before);
+}
+
+#[test]
+fn a_server_that_misses_one_family_of_its_published_port_is_a_problem() {
+    need!(root());
+    const CODE: &str = "server_single_stack";
+    let lab = EgressLab::<1>::new();
+    let host = &lab.hosts[0];
+    lab.network("");
+    host.ok("service create shop --network red --publish 8080:80");
+    let backend = lab.container(0, "--service shop");
+    let single = lab.container(0, "--ip fd01::53 --publish 5300:53/udp");
+    let fine = lab.container(0, "--publish 8081:81 --publish 8082:82 --publish 0.0.0.0:8083:83 --publish 8084:84");
+
+    // Port 81 has no server, 82 one for both families, 83 no IPv6 clients, and 84 no clients at all.
+    let _of_fine = ["[::]:82", "0.0.0.0:83", "127.0.0.1:84"].map(|at| fine.bind(|| TcpListener::bind(at)));
+    let _of_backend = backend.bind(|| TcpListener::bind("0.0.0.0:80"));
+    let _of_single = single.bind(|| UdpSocket::bind("0.0.0.0:53"));
+    let of_service = wait_named(host, CODE, &["service shop", "IPv6 clients", backend.name(), "0.0.0.0:8080:80"]);
+    wait_named(host, CODE, &[&format!("container {}", single.name()), "0.0.0.0:5300:53/udp"]);
+    assert_eq!(host.problems().len(), 2, "{:?}", host.problems());
+
+    let _by_ipv6 = single.bind(|| UdpSocket::bind("[fd01::53]:53"));
+    host.ok("service update shop --publish-rm 80 --publish-add 0.0.0.0:8080:80");
+    wait_over(host, &of_service);
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //! | `subnet_routes` | adds routes to the other subnets of the container's networks |
 //! | `reply_routes` | keeps the rules for replies from published ports |
 //! | `other_interfaces` | finds interfaces that are no endpoints |
+//! | `single_stack` | finds servers that miss the clients of one address family |
 //! | `downed_links` | restores the addresses and the default route of an interface that was down |
 //!
 //! A namespace is visited when its needs change, and again in turn: the kernel deletes routes when the container sets
@@ -14,6 +15,7 @@
 mod downed_links;
 mod other_interfaces;
 mod reply_routes;
+mod single_stack;
 mod subnet_routes;
 
 use std::cmp::Reverse;
@@ -28,6 +30,7 @@ use vxmesh_controlplane::tables::{EndpointRecord, Id};
 
 use self::downed_links::DownedLinks;
 use self::other_interfaces::SandboxLimits;
+use self::single_stack::{OpenTargets, ServedPort};
 use self::subnet_routes::GatewayRoutes;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::shared::state::{DaemonShared, DaemonState, locked};
@@ -70,6 +73,7 @@ struct VisitedEndpoint<'a> {
     attachment: Attachment,
     /// Each with its gateway.
     addresses: Vec<(IpNet, IpAddr)>,
+    served_ports: Vec<ServedPort>,
     needs: &'a EndpointNeeds,
 }
 
@@ -85,6 +89,7 @@ struct KnownSandbox {
     is_complete: bool,
     failures: Vec<ActiveProblem>,
     foreign_interface: Option<String>,
+    unanswered_ports: Vec<ServedPort>,
 }
 
 impl SandboxNeeds {
@@ -167,6 +172,7 @@ impl SandboxVisitor {
         all.retain(|id, needs| !needs.is_empty() || known.contains_key(id));
         known.retain(|id, _| all.contains_key(id));
 
+        let open = OpenTargets::of(self.shared.plan.load_full());
         for (id, needs) in all {
             let sandbox = known.entry(id).or_default();
             if sandbox.needs != needs {
@@ -176,13 +182,15 @@ impl SandboxVisitor {
                 sandbox.is_complete = false;
             }
             if !sandbox.is_complete {
-                self.visit(sandbox);
+                self.visit(sandbox, &open);
             }
         }
 
         let failures = known.values().flat_map(|sandbox| &sandbox.failures).cloned();
         self.shared.report_problems(ProblemSource::Routes, failures.collect());
         self.shared.report_problems(ProblemSource::Bypasses, known.values().filter_map(KnownSandbox::bypass).collect());
+        let unanswered = known.values().flat_map(|sandbox| &sandbox.unanswered_ports);
+        self.shared.report_problems(ProblemSource::Servers, single_stack::problems(unanswered));
     }
 
     /// What each container on this host needs. A VM gets its routes by DHCP and router advertisements.
@@ -213,10 +221,12 @@ impl SandboxVisitor {
     /// Enters a sandbox's namespace and sets its routes. If the container's traffic is restricted (`needs.limits`),
     /// also looks for a foreign interface: one that is not vxmesh's, and so bypasses the restrictions. Records the
     /// result in `sandbox`.
-    fn visit(&self, sandbox: &mut KnownSandbox) {
-        let KnownSandbox { needs, has_published, early_visits, failures, foreign_interface, .. } = sandbox;
-        let endpoints = self.visited_endpoints(needs);
+    fn visit(&self, sandbox: &mut KnownSandbox, open: &OpenTargets) {
+        let KnownSandbox { needs, has_published, early_visits, failures, foreign_interface, unanswered_ports, .. } =
+            sandbox;
+        let endpoints = self.visited_endpoints(needs, open);
         failures.clear();
+        let had_unanswered = !std::mem::take(unanswered_ports).is_empty();
         let Some(first) = endpoints.first() else { return };
 
         // `Ok(false)` means that an interface that needs routes was not found.
@@ -234,9 +244,16 @@ impl SandboxVisitor {
                     let macs = Vec::from_iter(endpoints.iter().map(|visited| visited.endpoint.mac));
                     *foreign_interface = other_interfaces::find_foreign(&netlink, &macs)?;
                 }
+                for visited in &endpoints {
+                    unanswered_ports.extend(single_stack::find_unanswered(&visited.served_ports)?);
+                }
                 Ok(has_all_links)
             })
         });
+        // A server that is starting binds one family after the other, and its next turn may be long in coming.
+        if !had_unanswered && !unanswered_ports.is_empty() {
+            *early_visits = EARLY_VISITS;
+        }
         if let Err(e) = &visited {
             failures.push(codes::namespace_unvisited(&first.endpoint.name, e));
         }
@@ -246,14 +263,19 @@ impl SandboxVisitor {
     }
 
     /// Those of a sandbox's endpoints that are still attached.
-    fn visited_endpoints<'a>(&self, sandbox: &'a SandboxNeeds) -> Vec<VisitedEndpoint<'a>> {
+    fn visited_endpoints<'a>(&self, sandbox: &'a SandboxNeeds, open: &OpenTargets) -> Vec<VisitedEndpoint<'a>> {
         let state = self.shared.lock();
         let mut visited = Vec::new();
         for needs in &sandbox.endpoints {
             let Some((endpoint, attachment, _)) = state.attached(&needs.id) else { continue };
             let Some(network) = state.node.tables.network_of(&endpoint) else { continue };
             let addresses = endpoint.prefixes(network).into_iter().zip(endpoint.gateways(network)).collect();
-            visited.push(VisitedEndpoint { endpoint, attachment, addresses, needs });
+            // The kernel does not see the servers of gVisor.
+            let served_ports = match state.has_userspace_stack(&attachment) {
+                true => Vec::new(),
+                false => single_stack::served_ports(&state.node.tables, &endpoint, open),
+            };
+            visited.push(VisitedEndpoint { endpoint, attachment, addresses, served_ports, needs });
         }
         visited
     }
@@ -268,7 +290,7 @@ fn set_routes(
     failures: &mut Vec<ActiveProblem>,
 ) -> Result<bool, Error> {
     let mut has_all_links = true;
-    for VisitedEndpoint { endpoint, attachment, addresses, needs } in endpoints {
+    for VisitedEndpoint { endpoint, attachment, addresses, needs, .. } in endpoints {
         let Some(link) = own_link(netlink, attachment, endpoint)? else {
             has_all_links &= needs.routes.is_empty();
             continue;
@@ -291,7 +313,7 @@ fn route_replies_by_source(
     endpoints: &[VisitedEndpoint<'_>],
     failures: &mut Vec<ActiveProblem>,
 ) -> Result<(), Error> {
-    for VisitedEndpoint { endpoint, attachment, addresses, needs } in endpoints {
+    for VisitedEndpoint { endpoint, attachment, addresses, needs, .. } in endpoints {
         if !attachment.engine {
             continue;
         }

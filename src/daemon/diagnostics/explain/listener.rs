@@ -33,7 +33,7 @@ pub(super) fn check(name: &str, sockets: &[ListeningSocket], to: SocketAddr, pro
 
     // With SO_REUSEPORT, several processes each have a matching socket, and one that hangs stalls its share of the
     // clients. So judge the socket with the longest accept queue.
-    let matching = at_port.iter().filter(|socket| has_address(socket, to));
+    let matching = at_port.iter().filter(|socket| socket.accepts(to));
     let fullest = matching.max_by_key(|socket| accept_queue(socket, protocol).map(|queue| queue.waiting));
     let Some(socket) = fullest else { return ListenerCheck::Closed(wrong_address(name, &port, to, &at_port)) };
 
@@ -47,13 +47,6 @@ pub(super) fn check(name: &str, sockets: &[ListeningSocket], to: SocketAddr, pro
         }),
         _ => ListenerCheck::Listens(format!("{name} listens on {}", socket.at)),
     }
-}
-
-/// Whether a socket is bound to the address of `to`, or to a wildcard that covers it.
-fn has_address(socket: &ListeningSocket, to: SocketAddr) -> bool {
-    let is_dual_stack = socket.at.is_ipv6() && socket.is_v6_only != Some(true);
-    let has_family = socket.at.is_ipv6() == to.is_ipv6() || is_dual_stack;
-    socket.at.ip() == to.ip() || socket.at.ip().is_unspecified() && has_family
 }
 
 fn accept_queue(socket: &ListeningSocket, protocol: Protocol) -> Option<SocketQueue> {

@@ -28,6 +28,7 @@ pub(crate) enum ProblemSource {
     Routes,
     Bypasses,
     DownedLinks,
+    Servers,
     Edge,
     Docker,
     Podman,

@@ -225,6 +225,11 @@ impl Plan {
         self.egress.as_ref().is_none_or(|egress| egress.other_family.admits(target, client))
     }
 
+    /// The ingress targets of all listeners.
+    pub fn ingress_targets(&self) -> impl Iterator<Item = IngressTarget> {
+        self.egress.iter().flat_map(|egress| egress.entrances.values().copied())
+    }
+
     /// The network with this VNI, if it has an endpoint here.
     pub fn network(&self, vni: Vni) -> Option<&NetworkPlan> {
         self.networks.get(&vni).map(|n| &**n)
