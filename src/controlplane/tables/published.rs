@@ -3,13 +3,13 @@
 mod claims;
 mod conflicts;
 mod host_mode;
+mod ingress_network;
 mod local;
 mod other_family;
 mod owner;
 mod siblings;
 mod sockets;
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -179,7 +179,7 @@ impl Tables {
         ready: &BTreeSet<(Id, IpAddr)>,
     ) -> Vec<IpAddr> {
         let Some(network) = network else { return Vec::new() };
-        if !has_port_of_mode(owner, mode) {
+        if !owner.has_port_of_mode(mode) {
             return Vec::new();
         }
 
@@ -275,42 +275,9 @@ impl Tables {
         hairpins
     }
 
-    /// The ingress network of a service or an endpoint. Containers on several networks reply through their default
-    /// route, so a service gets the network with most default routes. Ready containers count first, because the
-    /// default route moves while a container stops.
-    fn ingress_network_of(&self, owner: PortPublisher<'_>) -> Option<&NetworkRecord> {
-        match owner {
-            PortPublisher::Endpoint(endpoint) => self.network_of(endpoint).filter(|n| !n.internal),
-            PortPublisher::Service(service) => {
-                let chosen = self.cache.ingress_networks.get(&service.id)?;
-                self.networks.get(chosen.get_or_init(|| self.choose_ingress_network(service)).as_ref()?)
-            }
-        }
-    }
-
-    fn choose_ingress_network(&self, service: &ServiceRecord) -> Option<Id> {
-        let networks = service.networks.iter().filter_map(|id| self.networks.get(id));
-        let open = networks.filter(|network| !network.internal).map(|network| network.id);
-        let state_of = |network: &Id| self.best_backend_state(service, *network, |backend| backend.default_route);
-        let (serving, _) = split_yielding(open.collect(), |network| state_of(network).map(PeerState::ignoring_stalls));
-        // Unlike `max_by_key`, this takes the first of equals.
-        serving.into_iter().min_by_key(|network| Reverse(self.count_default_routes(service, *network)))
-    }
-
-    /// How many backends have their default route on a network: of the ready ones, and of all.
-    fn count_default_routes(&self, service: &ServiceRecord, network: Id) -> (usize, usize) {
-        let mut ready = 0;
-        let mut all = 0;
-        for backend in self.backends_on(&service.id, network).filter(|backend| backend.default_route) {
-            ready += usize::from(backend.takes_flows(service));
-            all += 1;
-        }
-        (ready, all)
-    }
-
     /// The ingress networks. They are in every host's plan, because outside clients may enter at any host.
     pub fn ingress_networks(&self) -> BTreeSet<&Id> {
-        let owners = self.publishers().filter(|owner| has_port_of_mode(*owner, PublishMode::Ingress));
+        let owners = self.publishers().filter(|owner| owner.has_port_of_mode(PublishMode::Ingress));
         owners.filter_map(|owner| self.ingress_network_of(owner)).map(|network| &network.id).into_set()
     }
 
@@ -457,10 +424,6 @@ fn is_idle(state: &PublishedPortState) -> bool {
 
 fn unspecified_like(ip: IpAddr) -> IpAddr {
     if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
-}
-
-fn has_port_of_mode(owner: PortPublisher<'_>, mode: PublishMode) -> bool {
-    owner.published().iter().any(|port| port.mode == mode)
 }
 
 /// The addresses under which a socket is in the hairpin table. An unspecified address would stand for all hosts, so a

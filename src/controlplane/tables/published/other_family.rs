@@ -132,7 +132,7 @@ impl Tables {
         };
 
         for mode in [PublishMode::Ingress, PublishMode::Host] {
-            if !super::has_port_of_mode(owner, mode) {
+            if !owner.has_port_of_mode(mode) {
                 continue;
             }
             if let (PortPublisher::Service(service), PublishMode::Ingress) = (owner, mode) {
@@ -160,7 +160,7 @@ impl Tables {
         containers: impl IntoIterator<Item = &'a EndpointRecord>,
     ) -> Option<RuledDestination> {
         let mut policies: Vec<EndpointPolicy> = Vec::new();
-        for policy in containers.into_iter().filter_map(|container| self.compile_policy(container)) {
+        for policy in containers.into_iter().filter_map(|container| self.policy.compile(container)) {
             // Replicas mostly have the same rules, and an owner may have thousands of ports to judge.
             if policy.enforces(Direction::Ingress) && !policies.last().is_some_and(|last| last.is_same(&policy)) {
                 policies.push(policy);

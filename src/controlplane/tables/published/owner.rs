@@ -1,6 +1,6 @@
 //! Services and endpoints that publish ports.
 
-use crate::tables::{EndpointLocation, EndpointRecord, Id, Published, ServiceRecord, Tables};
+use crate::tables::{EndpointLocation, EndpointRecord, Id, PublishMode, Published, ServiceRecord, Tables};
 
 /// A service or an endpoint that publishes ports.
 #[derive(Clone, Copy)]
@@ -43,6 +43,10 @@ impl<'a> PortPublisher<'a> {
             PortPublisher::Service(service) => &service.published,
             PortPublisher::Endpoint(endpoint) => &endpoint.published,
         }
+    }
+
+    pub(super) fn has_port_of_mode(self, mode: PublishMode) -> bool {
+        self.published().iter().any(|port| port.mode == mode)
     }
 
     pub(super) fn age(self) -> (&'a str, &'a Id) {

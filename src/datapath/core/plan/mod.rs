@@ -10,7 +10,7 @@
 //! | `target` | forwarding targets: TAPs and VTEPs |
 //! | `endpoints` | the FDB and the neighbor table, which one plan shares with the next |
 //! | `published` | the published ports of a network's endpoints |
-//! | `other_family` | the clients that a published port forwards from one address family to the other |
+//! | `ingress_target`, `other_family` | where a published port leads, and for whom across address families |
 //! | `allowed` | addresses that containers may use besides their own |
 //! | `vip`, `backend`, `schedule` | virtual IPs, their backends, and the load balancer's lookup tables |
 //! | `deny_list` | the egress deny list |
@@ -20,6 +20,7 @@ mod allowed;
 mod backend;
 mod deny_list;
 mod endpoints;
+mod ingress_target;
 mod judge;
 mod other_family;
 mod policy;
@@ -41,12 +42,10 @@ use super::Now;
 use super::collections::cow_map::CowMap;
 use super::collections::map::{self, SeededMap};
 use super::collections::ranked_map::RankedMap;
-use super::conntrack::FlowKey;
 use super::hidden::HiddenHosts;
 use super::shard::ShardId;
 use super::stats::encryption::EncryptionCounters;
 use super::stats::traffic::TrafficMeter;
-use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -54,6 +53,7 @@ pub use self::allowed::{AddressHolders, AllowedAddressTable};
 pub use self::backend::{BackendHealth, HostOutage, STALL_LIMIT, Scheduler, VipBackend};
 pub use self::deny_list::EgressDenyList;
 pub use self::endpoints::{ForwardingTables, PlannedEndpoint};
+pub use self::ingress_target::IngressTarget;
 pub use self::other_family::{OtherFamilyLimits, appears_as_gateway};
 pub use self::policy::{EndpointTags, NetworkTags, PlannedPolicy};
 pub use self::published::{PortSet, PublishedPorts};
@@ -310,23 +310,6 @@ impl Egress {
         let binding = self.bindings.get(&(SocketAddr::new(any, to.port()), protocol))?;
         let is_to_host = self.hosts.contains(&to.ip()) || self.rules.own.contains(&to.ip());
         if is_to_host { Some(*binding) } else { None }
-    }
-}
-
-/// Where connections to a published port are forwarded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct IngressTarget {
-    pub vni: Vni,
-    /// A virtual IP or a container, and its port.
-    pub to: SocketAddr,
-    /// UDP rather than TCP.
-    pub udp: bool,
-}
-
-impl IngressTarget {
-    /// Where an ingress flow leads.
-    pub(crate) fn of_flow(flow_key: &FlowKey) -> IngressTarget {
-        IngressTarget { vni: flow_key.vni, to: flow_key.inside, udp: flow_key.protocol == protocol::UDP }
     }
 }
 

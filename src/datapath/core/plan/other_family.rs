@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::IngressTarget;
+use super::ingress_target::IngressTarget;
 use crate::core::policy::OtherFamilyClients;
 
 /// Whether the client of a published port gets the gateway's address, because `server` could not reply to its own.

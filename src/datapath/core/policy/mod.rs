@@ -12,6 +12,7 @@
 //! | `labels` | the labels of endpoints |
 //! | `tag` | hashes of names and labels, by which rules find other containers |
 //! | `verdict` | a new connection, and the decision about it |
+//! | `scope` | `internet`, `private` and the other keywords |
 //! | `rule_set` | the rules of one subject, indexed. All its endpoints share them |
 //! | `dry_run`, `matches` | the rules that match a connection, with and without those in a dry run |
 //! | `endpoint` | the rule sets of one endpoint, and its verdicts |
@@ -30,6 +31,7 @@ mod parse;
 mod presets;
 mod rule;
 mod rule_set;
+mod scope;
 mod tag;
 mod target;
 #[cfg(test)]

@@ -6,13 +6,11 @@
 
 use std::net::IpAddr;
 
-use ipnet::IpNet;
-
 use super::action::Action;
 use super::endpoint::EndpointPolicy;
-use super::rule::{Direction, Rule};
-use super::rule_set::AddressScope;
-use super::target::{Peer, Ports, is_public};
+use super::rule::Direction;
+use super::scope::AddressScope;
+use super::target::is_public;
 use crate::core::family::IpFamily;
 
 /// Who may reach a port in the family that its containers lack, from the fewest to the most.
@@ -31,55 +29,6 @@ impl OtherFamilyClients {
             OtherFamilyClients::Private => !is_public(client),
             OtherFamilyClients::All => true,
         }
-    }
-}
-
-/// What an enforced ingress rule does to the public or the private addresses of one family: an `allow` has them all,
-/// and a `deny` at least one. A blocklist of thousands of subnets has few different ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ScopeEffect {
-    family: IpFamily,
-    scope: AddressScope,
-    is_allowed: bool,
-    ports: Ports,
-}
-
-impl ScopeEffect {
-    pub(super) fn of(rule: &Rule) -> Vec<ScopeEffect> {
-        let mut effects = Vec::new();
-        if rule.direction != Direction::Ingress || rule.dry_run {
-            return effects;
-        }
-
-        let is_allowed = rule.action == Action::Allow;
-        for family in IpFamily::BOTH {
-            for scope in [AddressScope::Internet, AddressScope::Private] {
-                let applies = match rule.target.peer {
-                    Peer::Any => true,
-                    Peer::Internet => scope == AddressScope::Internet,
-                    Peer::Private => scope == AddressScope::Private,
-                    Peer::Prefix(net) if IpFamily::of(net.addr()) != family => false,
-                    Peer::Prefix(net) if is_allowed => net.prefix_len() == 0,
-                    Peer::Prefix(net) => scope == AddressScope::Internet || has_private_address(net),
-                    _ => false,
-                };
-                if applies {
-                    effects.push(ScopeEffect { family, scope, is_allowed, ports: rule.target.ports });
-                }
-            }
-        }
-        effects
-    }
-}
-
-fn has_private_address(net: IpNet) -> bool {
-    /// Each private IPv4 range begins where a subnet of this length does.
-    const ALIGNMENT: u8 = 16;
-    match net {
-        IpNet::V4(_) if net.prefix_len() < ALIGNMENT => {
-            net.subnets(ALIGNMENT).into_iter().flatten().any(|part| !is_public(part.network()))
-        }
-        _ => !is_public(net.network()),
     }
 }
 

@@ -6,8 +6,8 @@ use ipnet::IpNet;
 
 use super::action::Action;
 use super::dry_run::WithDryRun;
-use super::other_family::ScopeEffect;
 use super::rule::{Direction, Rule, RuleId, Subject};
+use super::scope::{AddressScope, ScopeEffect};
 use super::tag::PeerTag;
 use super::target::{Peer, Ports};
 use crate::core::collections::work;
@@ -32,15 +32,6 @@ pub(super) struct Clause {
     pub(super) dry_run: bool,
     /// Of [`Peer::DomainIn`].
     pub(super) subnet: Option<IpNet>,
-}
-
-/// The peers that are keywords.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum AddressScope {
-    Any,
-    Internet,
-    Private,
-    Host,
 }
 
 /// Which kinds of rules there are in one direction.
