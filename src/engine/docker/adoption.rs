@@ -25,7 +25,7 @@ use vxmesh_controlplane::tables::{AddressAllocator, COMPOSE_PROJECT_LABEL, Id, N
 use vxmesh_datapath::core::ipam::overlap;
 use vxmesh_datapath::core::release::Release;
 
-use super::ids;
+use super::ids::{self, DockerNetworkId};
 use super::network_list::{
     COMPOSE_HASH_LABEL, MUST_MATCH_LABEL, NetworkListItem, is_provisional, list_networks, named_subnets,
 };
@@ -53,7 +53,7 @@ pub(super) enum NetworkBinding {
 }
 
 impl DockerDriver {
-    pub(super) fn binding(&self, docker_id: &str) -> NetworkBinding {
+    pub(super) fn binding(&self, docker_id: &DockerNetworkId) -> NetworkBinding {
         let stored = self.known().networks.get(docker_id).copied();
         let record = stored.map_or_else(|| self.own_record(docker_id), |id| self.control.known_network(&id));
         match record {
@@ -65,7 +65,7 @@ impl DockerDriver {
     }
 
     /// The record that CreateNetwork has made for this id.
-    pub(super) fn own_record(&self, docker_id: &str) -> Option<NetworkRecord> {
+    pub(super) fn own_record(&self, docker_id: &DockerNetworkId) -> Option<NetworkRecord> {
         ids::networks(docker_id).iter().find_map(|id| self.control.known_network(id))
     }
 
@@ -184,7 +184,7 @@ impl DockerDriver {
 
     /// The record on which a container of Docker's network belongs, under Docker's name for it. `None` if the cluster
     /// has none. Fails if the container would land on a stranger's network, or escape rules. Blocks.
-    pub(super) fn network_for_container(&self, docker_id: &str) -> Result<Option<NetworkRecord>, Error> {
+    pub(super) fn network_for_container(&self, docker_id: &DockerNetworkId) -> Result<Option<NetworkRecord>, Error> {
         let network = match self.binding(docker_id) {
             NetworkBinding::Named(record) => Some(record),
             NetworkBinding::Removed => None,
@@ -212,13 +212,13 @@ impl DockerDriver {
     /// A dockerd that is starting tries its containers before it lists its networks.
     fn name_while_dockerd_starts(&self, id: &Id) -> Option<String> {
         let known = self.known();
-        known.network_settings.get(id).filter(|_| known.containers.is_none()).map(|settings| settings.name.clone())
+        known.network_settings.get(id).filter(|_| !known.containers.are_listed()).map(|settings| settings.name.clone())
     }
 
     /// Asks dockerd for a network's name, and adopts the cluster's network of that name if it can.
-    fn identify_network(&self, docker_id: &str) -> Result<Option<NetworkRecord>, Error> {
+    fn identify_network(&self, docker_id: &DockerNetworkId) -> Result<Option<NetworkRecord>, Error> {
         let listed = self.list_networks_now()?;
-        let Some(new) = listed.iter().find(|network| network.id == docker_id) else {
+        let Some(new) = listed.iter().find(|network| network.id == *docker_id) else {
             // The list leaves out a network with `--scope swarm`.
             return Ok(self.own_record(docker_id));
         };
@@ -289,7 +289,7 @@ impl DockerDriver {
 
     /// Unlike an inspection of a container, the list waits for no lock that dockerd holds during a plug-in call.
     fn list_networks_now(&self) -> Result<Vec<NetworkListItem>, Error> {
-        let is_dockerd_up = self.known().containers.is_some();
+        let is_dockerd_up = self.known().containers.are_listed();
         let timeout = if is_dockerd_up { NETWORK_LIST_TIMEOUT } else { STARTING_DOCKERD_TIMEOUT };
         let listed = Handle::current().block_on(list_networks(&self.api.with_timeout(timeout)));
         listed.map_err(|e| Error::Failed(format!("cannot read the names of Docker's networks ({e}): try again")))

@@ -52,11 +52,8 @@ impl DockerDriver {
     pub(super) fn poll_if_unsettled(&self, container: &ContainerInspect, endpoints: &[Id]) {
         let is_unsettled = container.state.paused || container.reported_health() == ReportedHealth::Interrupted;
         let is_backend = |endpoint| self.control.read_node(|node, _| last_health(node, endpoint).is_some());
-        if is_unsettled && endpoints.iter().any(is_backend) {
-            self.known().polled_backends.insert(container.id.clone());
-        } else {
-            self.known().polled_backends.remove(&container.id);
-        }
+        let is_polled = is_unsettled && endpoints.iter().any(is_backend);
+        self.update_record(&container.id, |record| record.is_polled_backend = is_polled);
     }
 }
 

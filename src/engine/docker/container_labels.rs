@@ -9,6 +9,7 @@ use vxmesh_controlplane::tables::{BACKEND_OF_LABEL, Id, SERVICE_LABEL};
 use vxmesh_datapath::core::limits::abridge::abridge;
 
 use super::api::DockerApiError;
+use super::ids::ContainerId;
 use super::inspect::{ContainerConfig, ContainerInspect, service_of_label};
 use super::state::DockerDriver;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
@@ -50,10 +51,10 @@ impl DockerDriver {
                 Some(codes::labels_refused(name, abridge(&why)))
             }
         };
-        match problem {
-            Some(problem) => self.known().label_problems.insert(endpoint, (container.id.clone(), problem)),
-            None => self.known().label_problems.remove(&endpoint),
-        };
+        self.update_record(&container.id, |record| match problem {
+            Some(problem) => record.label_problems.insert(endpoint, problem),
+            None => record.label_problems.remove(&endpoint),
+        });
     }
 
     /// Applies a container's Docker labels to `endpoint`, its interface on `network`: the labels themselves, by which
@@ -108,10 +109,11 @@ impl DockerDriver {
 
     pub(super) async fn service_label(&self, container: &ContainerInspect) -> Result<ServiceLabel, String> {
         let Some(service) = service_of_label(&container.config.labels) else { return Ok(ServiceLabel::Unused) };
+        let is_own_label = || self.known().containers.get(&container.id).is_some_and(|it| it.has_own_service_label);
         match self.labels_of_image(container).await {
             Ok(Some(keys)) if keys.contains(SERVICE_LABEL) => Ok(ServiceLabel::OfImage),
             Ok(Some(_)) => Ok(ServiceLabel::Joins(service.clone())),
-            _ if self.known().own_service_labels.contains(&container.id) => Ok(ServiceLabel::Joins(service.clone())),
+            _ if is_own_label() => Ok(ServiceLabel::Joins(service.clone())),
             Ok(None) => Ok(ServiceLabel::ImageRemoved(service.clone())),
             Err(e) => Err(e.to_string()),
         }
@@ -149,8 +151,9 @@ impl DockerDriver {
         &self,
         container: &ContainerInspect,
     ) -> Result<Option<BTreeSet<String>>, DockerApiError> {
-        if let Some(keys) = self.known().image_labels.get(&container.id) {
-            return Ok(Some(keys.clone()));
+        let stored = self.known().containers.get(&container.id).and_then(|record| record.image_labels.clone());
+        if stored.is_some() {
+            return Ok(stored);
         }
 
         let image = match self.api.get::<ImageInspect>(&format!("/images/{}/json", container.image)).await {
@@ -162,16 +165,18 @@ impl DockerDriver {
         let is_ours = |key: &String| key == SERVICE_LABEL || SettingSource::Label.setting(key).is_some();
         let keys: BTreeSet<String> = inherited.map(|(key, _)| key.clone()).filter(is_ours).into_set();
 
-        self.known().image_labels.insert(container.id.clone(), keys.clone());
+        self.update_record(&container.id, |record| record.image_labels = Some(keys.clone()));
         self.store_labelled().await;
         Ok(Some(keys))
     }
 
     /// The containers with a problem, whose cause may pass: a full disk, or a member of an earlier version.
-    pub(super) fn containers_with_label_problems(&self) -> BTreeSet<String> {
+    pub(super) fn containers_with_label_problems(&self) -> Vec<ContainerId> {
         let local = self.control.engine_endpoints();
-        let known = &mut *self.known();
-        known.label_problems.retain(|id, _| local.contains(id));
-        known.label_problems.values().map(|(container, _)| container.clone()).into_set()
+        let containers = &mut self.known().containers;
+        for record in containers.records_mut() {
+            record.label_problems.retain(|endpoint, _| local.contains(endpoint));
+        }
+        containers.ids_where(|record| !record.label_problems.is_empty())
     }
 }

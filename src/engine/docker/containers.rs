@@ -14,7 +14,8 @@ use vxmesh_controlplane::tables::Id;
 
 use super::api::DockerApiError;
 use super::container_labels::ServiceLabel;
-use super::events::{DockerEvent, DockerEventActor, DockerEvents};
+use super::events::{DockerEvent, DockerEvents};
+use super::ids::ContainerId;
 use super::inspect::{ContainerInspect, ContainerListItem, DockerEndpointSettings};
 use super::state::DockerDriver;
 use super::{ids, paths};
@@ -55,7 +56,9 @@ impl DockerDriver {
     async fn follow_events(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
         // Subscribe before listing, so that a container that starts meanwhile appears in one of the two.
         let events = DockerEvents::new(self.api.open(Method::GET, DOCKER_EVENTS_PATH, "", Bytes::new()).await?);
-        self.known().polled_backends.clear();
+        for record in self.known().containers.records_mut() {
+            record.is_polled_backend = false;
+        }
         for ContainerListItem { id } in self.running_containers().await? {
             self.follow_container(&id).await;
         }
@@ -83,10 +86,10 @@ impl DockerDriver {
 
     /// Tells the resolver if a container has exited, or has left a network.
     fn drop_names_after(&self, event: &DockerEvent) {
-        let DockerEventActor { id, attributes } = &event.actor;
-        match (event.kind.as_str(), event.action.as_str(), attributes.get("container")) {
-            ("container", "die", _) => self.control.engine_names().forget(id),
-            ("network", "disconnect", Some(container)) => self.control.engine_names().disconnect(container, id),
+        let Some(container) = event.container() else { return };
+        match (event.kind.as_str(), event.action.as_str()) {
+            ("container", "die") => self.control.engine_names().forget(&container),
+            ("network", "disconnect") => self.control.engine_names().disconnect(&container, &event.actor.id),
             _ => {}
         }
     }
@@ -96,7 +99,7 @@ impl DockerDriver {
         let mut poll = interval(BACKEND_POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let has_polled_backends = !self.known().polled_backends.is_empty();
+            let has_polled_backends = !self.polled_backends().is_empty();
             tokio::select! {
                 event = queue.recv() => match event {
                     Some(event) => self.take_event(event).await,
@@ -108,10 +111,13 @@ impl DockerDriver {
     }
 
     async fn poll_backends(self: &Arc<DockerDriver>) {
-        let containers = self.known().polled_backends.clone();
-        for id in containers {
+        for id in self.polled_backends() {
             self.sync_container(&id).await;
         }
+    }
+
+    fn polled_backends(&self) -> Vec<ContainerId> {
+        self.known().containers.ids_where(|record| record.is_polled_backend)
     }
 
     /// Describes all running containers.
@@ -127,7 +133,7 @@ impl DockerDriver {
     }
 
     /// Tells the cluster and the resolver what dockerd knows of a container. Only for the task that reads the events.
-    async fn follow_container(self: &Arc<DockerDriver>, id: &str) {
+    async fn follow_container(self: &Arc<DockerDriver>, id: &ContainerId) {
         if let Some(container) = self.sync_container(id).await {
             self.describe_to_resolver(&container).await;
         }
@@ -141,35 +147,36 @@ impl DockerDriver {
         // Again, because an inspection for an earlier event may have brought the names back.
         self.drop_names_after(&event);
 
-        let DockerEventActor { id, attributes } = event.actor;
         if matches!(event.action.as_str(), "start" | "die" | "connect" | "disconnect") {
             self.host_ports_changed.notify_one();
         }
 
-        match (event.kind.as_str(), event.action.as_str()) {
+        let attributes = &event.actor.attributes;
+        match (event.kind.as_str(), event.action.as_str(), event.container()) {
             // Docker reports each signal as `kill`. Only one that stops the container begins a drain.
-            ("container", "kill") => {
+            ("container", "kill", Some(id)) => {
                 if let Some(signal) = attributes.get("signal").and_then(|s| signal_number(s))
                     && (CONTAINER_STOP_SIGNALS.contains(&signal) || self.stop_signal(&id).await == Some(signal))
                 {
-                    let name = attributes.get("name").unwrap_or(&id).clone();
-                    self.drain_container(id, &name).await;
+                    self.drain_container(id, attributes.get("name").unwrap_or(&event.actor.id)).await;
                 }
             }
-            ("container", action) if matches!(action, "start" | "rename") || action.starts_with("health_status") => {
+            ("container", action, Some(id))
+                if matches!(action, "start" | "rename") || action.starts_with("health_status") =>
+            {
                 self.follow_container(&id).await;
             }
-            ("container", "pause" | "unpause") => drop(self.sync_container(&id).await),
-            ("container", "die") => _ = self.known().polled_backends.remove(&id),
-            ("network", "connect") => {
-                if let Some(container) = attributes.get("container") {
-                    self.follow_container(container).await;
+            ("container", "pause" | "unpause", Some(id)) => drop(self.sync_container(&id).await),
+            ("container", "die", Some(id)) => _ = self.update_record(&id, |record| record.is_polled_backend = false),
+            ("network", "connect", container) => {
+                if let Some(id) = container {
+                    self.follow_container(&id).await;
                 }
                 self.changed.notify_one();
             }
             // Other events of containers must not reach the last arm, which would poll Swarm.
-            ("container", _) => {}
-            ("network", _) => {
+            ("container", ..) => {}
+            ("network", ..) => {
                 self.changed.notify_one();
                 self.networks_changed.notify_one();
             }
@@ -177,19 +184,19 @@ impl DockerDriver {
         }
     }
 
-    async fn stop_signal(&self, id: &str) -> Option<i32> {
+    async fn stop_signal(&self, id: &ContainerId) -> Option<i32> {
         signal_number(&self.container(id).await.ok()?.config.stop_signal)
     }
 
     /// `stop_grace_period` or `--stop-timeout`, if the container has one and still runs. Swarm tells when it stops a
     /// task, so a task has none here.
-    async fn grace_period(&self, id: &str) -> Option<Duration> {
+    async fn grace_period(&self, id: &ContainerId) -> Option<Duration> {
         let container = self.container(id).await.ok().filter(|it| it.state.running && it.service().is_none())?;
         Some(Duration::from_secs(container.config.stop_timeout?.try_into().ok()?))
     }
 
     /// Tells the cluster what dockerd knows of a container, and returns that.
-    pub(super) async fn sync_container(self: &Arc<DockerDriver>, id: &str) -> Option<ContainerInspect> {
+    pub(super) async fn sync_container(self: &Arc<DockerDriver>, id: &ContainerId) -> Option<ContainerInspect> {
         let inspected = self.container(id).await;
         let container = inspected.inspect_err(|e| tracing::debug!("cannot inspect container {id:.12}: {e}")).ok()?;
 
@@ -227,7 +234,7 @@ impl DockerDriver {
             Err(e) => {
                 tracing::warn!("cannot update the DNS names and rules of container {name}: {e}");
                 let problem = codes::container_undescribed(name, e);
-                self.known().label_problems.insert(endpoint, (container.id.clone(), problem));
+                self.update_record(&container.id, |record| record.label_problems.insert(endpoint, problem));
             }
         }
     }
@@ -247,7 +254,7 @@ impl DockerDriver {
         let description = ContainerDescription {
             name: name.to_owned(),
             aliases: joined.aliases.iter().chain(&joined.names).flatten().cloned().collect(),
-            container: container.id.clone(),
+            container: container.id.to_string(),
             service: container.service().map(|service| (service, health)),
         };
 
@@ -267,7 +274,7 @@ impl DockerDriver {
 
     /// Drains a container that got a stop signal: its service sends it no new connections. If it still runs after
     /// [`STOP_SIGNAL_TIMEOUT`] and its grace period, it gets them again.
-    async fn drain_container(self: &Arc<DockerDriver>, id: String, name: &str) {
+    async fn drain_container(self: &Arc<DockerDriver>, id: ContainerId, name: &str) {
         let control = self.control.clone();
         let endpoints = control.endpoints_of_container(&id);
         self.known().stopping.extend(&endpoints);

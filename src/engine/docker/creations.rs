@@ -3,16 +3,17 @@
 //! These events have a stream of their own, because the task of [`super::containers`] waits for containers that are
 //! starting.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Method;
 use hyper::body::Bytes;
-use vxmesh_controlplane::compact::CollectBTree;
 
 use super::api::DockerApiError;
-use super::events::{DockerEventActor, DockerEvents};
+use super::container_records::{ContainerKind, DockerdState};
+use super::events::DockerEvents;
+use super::ids::ContainerId;
 use super::labelled::{ALL_CONTAINERS_PATH, ListedContainer, has_settings};
 use super::state::DockerDriver;
 use crate::daemon::monitor::supervisor::Job;
@@ -37,72 +38,57 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
         })
         .await;
         // A dockerd that restarts cannot be asked about its containers until it has started them.
-        docker.known().containers = None;
+        docker.known().containers.dockerd = DockerdState::Away;
         job.pause().await;
     }
 }
 
 impl DockerDriver {
-    /// Keeps the lists of all containers and of those with settings, for as long as the stream of events lasts.
+    /// Keeps a record for each container, for as long as the stream of events lasts.
     async fn follow_creations(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
+        self.known().containers.dockerd = DockerdState::Booting;
         let mut events = DockerEvents::new(self.api.open(Method::GET, CREATION_EVENTS_PATH, "", Bytes::new()).await?);
         let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
-        let ids: BTreeSet<String> = listed.iter().map(|container| container.id.clone()).into_set();
-        self.known().own_service_labels.retain(|id| ids.contains(id));
-        self.known().plain_containers.retain(|id, _| ids.contains(id));
-        self.known().image_labels.retain(|id, _| ids.contains(id));
-        let unread = listed.iter().filter(|container| container.needs_inspection());
-        tokio::spawn(self.clone().learn_settings(unread.map(|container| container.id.clone()).collect()));
-        self.known().labelled = listed.into_iter().filter_map(ListedContainer::labelled).into_map();
-        // Last, because Join then takes the keys of `labelled` for dockerd's ids.
-        self.known().containers = Some(ids);
+
+        self.known().containers.take_list(listed.iter().map(|container| (container.id.clone(), container.kind())));
         self.store_labelled_later();
+        let unread = listed.into_iter().filter(ListedContainer::needs_inspection);
+        tokio::spawn(self.clone().learn_settings(unread.map(|container| container.id).collect()));
 
         while let Some(event) = events.next().await {
-            let DockerEventActor { id, attributes } = event.actor;
+            let Some(id) = event.container() else { continue };
             if event.action == "create" {
-                self.note_creation(id, &attributes);
+                self.note_creation(id, &event.actor.attributes);
             } else {
                 self.forget_container(&id);
-                self.note_removal(&attributes);
+                self.note_removal(&event.actor.attributes);
             }
         }
         Ok(())
     }
 
-    fn note_creation(self: &Arc<DockerDriver>, id: String, labels: &BTreeMap<String, String>) {
-        self.known().containers.get_or_insert_default().insert(id.clone());
+    fn note_creation(self: &Arc<DockerDriver>, id: ContainerId, labels: &BTreeMap<String, String>) {
+        self.known().containers.add(&id);
         if has_settings(labels) {
-            self.known().labelled.insert(id.clone(), None);
+            self.update_record(&id, |record| record.kind = ContainerKind::Labelled { networks: None });
             tokio::spawn(self.clone().find_networks(vec![id.clone()]));
         }
         tokio::spawn(self.clone().learn_settings(vec![id]));
     }
 
-    fn forget_container(self: &Arc<DockerDriver>, id: &str) {
-        let was_stored = {
-            let mut known = self.known();
-            known.containers.get_or_insert_default().remove(id);
-            known.own_service_labels.remove(id);
-            known.image_labels.remove(id);
-            known.labelled.remove(id).is_some() | known.plain_containers.remove(id).is_some()
-        };
+    fn forget_container(self: &Arc<DockerDriver>, id: &ContainerId) {
+        let removed = self.known().containers.remove(id);
         self.control.forget_container(id);
-        if was_stored {
+        if removed.is_some_and(|record| record.kind != ContainerKind::Unknown) {
             self.store_labelled_later();
         }
     }
 
     /// Inspects containers before their next start, when it is too late: dockerd answers no inspection during Join, and
     /// the image may be gone by then. What fails here is tried again once the container runs.
-    async fn learn_settings(self: Arc<DockerDriver>, ids: Vec<String>) {
+    async fn learn_settings(self: Arc<DockerDriver>, ids: Vec<ContainerId>) {
         for id in ids {
             let Ok(container) = self.container(&id).await else { continue };
-            let was_removed_meanwhile = self.known().containers.as_ref().is_some_and(|all| !all.contains(&id));
-            if was_removed_meanwhile {
-                continue;
-            }
-
             self.remember_if_plain(&container);
             if has_settings(&container.config.labels) {
                 _ = self.labels_of_image(&container).await;

@@ -7,6 +7,8 @@ use hyper::Response;
 use hyper::body::Incoming;
 use serde::Deserialize;
 
+use super::ids::ContainerId;
+
 /// In bytes.
 const MAX_DOCKER_EVENT_SIZE: usize = 1 << 20;
 
@@ -27,6 +29,17 @@ pub(super) struct DockerEventActor {
     /// A container's labels are among these.
     #[serde(default)]
     pub(super) attributes: BTreeMap<String, String>,
+}
+
+impl DockerEvent {
+    /// The container that the event is about. For a network, that is the one that it has gained or lost.
+    pub(super) fn container(&self) -> Option<ContainerId> {
+        match self.kind.as_str() {
+            "container" => Some(ContainerId::new(&self.actor.id)),
+            "network" => self.actor.attributes.get("container").map(ContainerId::new),
+            _ => None,
+        }
+    }
 }
 
 pub(super) struct DockerEvents {

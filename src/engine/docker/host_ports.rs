@@ -12,7 +12,7 @@ use vxmesh_controlplane::tables::{Id, Protocol};
 use vxmesh_datapath::core::policy::is_public;
 
 use super::api::DockerApiError;
-use super::ids;
+use super::ids::{self, DockerNetworkId};
 use super::inspect::ContainerNetworkSettings;
 use super::reported::own_name;
 use super::state::DockerDriver;
@@ -60,7 +60,7 @@ struct ListedPort {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ListedNetwork {
-    id: String,
+    id: DockerNetworkId,
     name: String,
     internal: bool,
     #[serde(rename = "EnableIPv6")]

@@ -1,8 +1,12 @@
-//! The driver's name, and vxmesh's ids for Docker's objects. These are hashes of Docker's ids, so all hosts derive the
-//! same.
+//! The driver's name, Docker's ids, and vxmesh's ids for Docker's objects. The latter are hashes of Docker's ids, so
+//! all hosts derive the same.
+
+use std::fmt;
+use std::ops::Deref;
 
 use blake2::{Blake2s256, Digest};
 use data_encoding::HEXLOWER;
+use serde::{Deserialize, Serialize};
 
 use vxmesh_controlplane::tables::{Id, SWARM_SERVICE_ID_SUFFIX};
 
@@ -10,6 +14,45 @@ use vxmesh_controlplane::tables::{Id, SWARM_SERVICE_ID_SUFFIX};
 pub const SWARM_DRIVER: &str = "vxmesh:swarm";
 /// The name of the network driver and of the IPAM driver without Swarm.
 pub(super) const STANDALONE_DRIVER: &str = "vxmesh";
+
+/// Makes a type for one kind of Docker's ids, which can be read as its text.
+macro_rules! docker_id {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub(super) struct $name(String);
+
+        impl $name {
+            pub(super) fn new(text: impl Into<String>) -> $name {
+                $name(text.into())
+            }
+        }
+
+        impl Deref for $name {
+            type Target = str;
+
+            fn deref(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(&self.0)
+            }
+        }
+    };
+}
+
+docker_id! {
+    /// Docker's full id of a container.
+    ContainerId
+}
+
+docker_id! {
+    /// Docker's full id of a network. Without Swarm, each dockerd has another one for the same network of the cluster.
+    DockerNetworkId
+}
 
 /// The seed of a network's id.
 pub(super) fn network(id: &str) -> [u8; 32] {

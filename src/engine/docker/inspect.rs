@@ -9,7 +9,7 @@ use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
 use vxmesh_controlplane::tables::{SERVICE_LABEL, check_service_name};
 
 use super::api::DockerApiError;
-use super::ids;
+use super::ids::{self, ContainerId, DockerNetworkId};
 use super::paths::is_same_socket;
 use super::state::DockerDriver;
 use crate::engine::containers::nullable;
@@ -28,13 +28,13 @@ pub(super) const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerListItem {
-    pub(super) id: String,
+    pub(super) id: ContainerId,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerInspect {
-    pub(super) id: String,
+    pub(super) id: ContainerId,
     pub(super) name: String,
     /// The image's id.
     #[serde(default)]
@@ -138,7 +138,7 @@ pub(super) struct ContainerNetworkSettings {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct DockerEndpointSettings {
     #[serde(rename = "NetworkID")]
-    pub(super) network: String,
+    pub(super) network: DockerNetworkId,
     #[serde(rename = "EndpointID")]
     pub(super) endpoint: String,
     pub(super) aliases: Option<Vec<String>>,
@@ -168,15 +168,22 @@ pub(super) fn service_of_label(labels: &BTreeMap<String, String>) -> Option<&Str
 }
 
 impl DockerDriver {
-    pub(super) async fn container(&self, id: &str) -> Result<ContainerInspect, DockerApiError> {
-        self.api.get(&format!("/containers/{id}/json")).await
+    /// Inspects a container, and makes sure that it has a record for what the caller learns.
+    pub(super) async fn container(&self, id: &ContainerId) -> Result<ContainerInspect, DockerApiError> {
+        // The event of its creation may still be on its way. A record that came after the answer could come after the
+        // container's removal too, and would then stay for ever.
+        let is_new = self.known().containers.add(id);
+        let inspected = self.api.get(&format!("/containers/{id}/json")).await;
+        if is_new && matches!(inspected, Err(DockerApiError::Refused(404, _))) {
+            self.known().containers.remove(id);
+        }
+        inspected
     }
 }
 
 impl ContainerInspect {
-    /// Docker's ids of the container's networks.
-    pub(super) fn networks(&self) -> impl Iterator<Item = &str> {
-        self.network_settings.networks.values().map(|joined| joined.network.as_str())
+    pub(super) fn networks(&self) -> impl Iterator<Item = &DockerNetworkId> {
+        self.network_settings.networks.values().map(|joined| &joined.network)
     }
 
     /// Why dockerd has failed to start the container, if its restart policy asks for it to run.

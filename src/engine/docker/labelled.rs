@@ -15,13 +15,13 @@ use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::SERVICE_LABEL;
 
 use super::api::{DockerApi, DockerApiError};
+use super::container_records::ContainerKind;
+use super::ids::{ContainerId, DockerNetworkId};
 use super::inspect::service_of_label;
 use super::state::DockerDriver;
 use crate::client::encode;
-use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::engine::containers::nullable;
 use crate::engine::settings::first_setting;
 use crate::host::thread_pools::blocking;
@@ -41,7 +41,7 @@ const MAX_NETWORKS_POLL_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ListedContainer {
-    pub(super) id: String,
+    pub(super) id: ContainerId,
     #[serde(default, deserialize_with = "nullable")]
     names: Vec<String>,
     #[serde(default)]
@@ -71,9 +71,12 @@ struct ListedNetworks {
 }
 
 impl ListedContainer {
-    pub(super) fn labelled(self) -> Option<(String, Option<BTreeSet<String>>)> {
-        let networks = self.next_networks();
-        has_settings(&self.labels).then_some((self.id, Some(networks)))
+    /// Only an inspection shows that a container is plain.
+    pub(super) fn kind(&self) -> ContainerKind {
+        match has_settings(&self.labels) {
+            true => ContainerKind::Labelled { networks: Some(self.next_networks()) },
+            false => ContainerKind::Unknown,
+        }
     }
 
     /// Whether its next Join needs what only an inspection shows: its image's labels, or the options of its other
@@ -92,8 +95,8 @@ impl ListedContainer {
         }
     }
 
-    /// `id` and `name` are Docker's. A running container lists a network only after it has joined.
-    fn may_join(&self, id: &str, name: &str) -> bool {
+    /// `name` is Docker's. A running container lists a network only after it has joined.
+    fn may_join(&self, id: &DockerNetworkId, name: &str) -> bool {
         self.runs() || lists_network(&self.next_networks(), id, name)
     }
 
@@ -108,12 +111,12 @@ pub(super) fn has_settings(labels: &BTreeMap<String, String>) -> bool {
 }
 
 /// dockerd lists a container's network as the user has typed it: by its name, or by the start of its id.
-pub(super) fn lists_network(networks: &BTreeSet<String>, id: &str, name: &str) -> bool {
+pub(super) fn lists_network(networks: &BTreeSet<String>, id: &DockerNetworkId, name: &str) -> bool {
     networks.iter().any(|network| network == name || id.starts_with(network.as_str()))
 }
 
 /// Lists the containers with these ids.
-async fn list_containers(api: &DockerApi, ids: &[String]) -> Result<Vec<ListedContainer>, DockerApiError> {
+async fn list_containers(api: &DockerApi, ids: &[ContainerId]) -> Result<Vec<ListedContainer>, DockerApiError> {
     let path = match ids.len() {
         // An empty filter would select all containers.
         0 => return Ok(Vec::new()),
@@ -121,24 +124,24 @@ async fn list_containers(api: &DockerApi, ids: &[String]) -> Result<Vec<ListedCo
         _ => ALL_CONTAINERS_PATH.to_owned(),
     };
     let mut listed: Vec<ListedContainer> = api.get(&path).await?;
-    let wanted: BTreeSet<&String> = ids.iter().into_set();
+    let wanted: BTreeSet<&ContainerId> = ids.iter().into_set();
     listed.retain(|container| wanted.contains(&container.id));
     Ok(listed)
 }
 
 impl DockerDriver {
-    /// Whether the next container on a network may have settings among its labels. `id` and `name` are Docker's.
+    /// Whether the next container on a network may have settings among its labels. `name` is Docker's.
     /// A running container counts only for its own networks: its endpoints show its rules when it joins another.
     /// Blocks.
-    pub(super) fn expects_labels(self: &Arc<DockerDriver>, id: &str, name: &str) -> bool {
-        let can_ask = self.known().containers.is_some();
+    pub(super) fn expects_labels(self: &Arc<DockerDriver>, id: &DockerNetworkId, name: &str) -> bool {
+        let can_ask = self.known().containers.are_listed();
         if !can_ask {
-            // Until its networks are known, a container counts for all.
-            let known = self.known();
-            return known
-                .labelled
-                .values()
-                .any(|networks| networks.as_ref().is_none_or(|all| lists_network(all, id, name)));
+            return self.known().containers.records().any(|record| match &record.kind {
+                ContainerKind::Labelled { networks: Some(networks) } => lists_network(networks, id, name),
+                // Until its networks are known, a container counts for all.
+                ContainerKind::Labelled { networks: None } => true,
+                ContainerKind::Plain { .. } | ContainerKind::Unknown => false,
+            });
         }
 
         let Ok(listed) = self.list_for_join(&self.labelled_ids()) else { return true };
@@ -148,11 +151,11 @@ impl DockerDriver {
         listed.iter().any(|container| lists_network(&container.next_networks(), id, name))
     }
 
-    /// Whether the next container on a network may be a stopped one that has rules. `id` is Docker's. Rules that are
+    /// Whether the next container on a network may be a stopped one that has rules. Rules that are
     /// left of removed containers or of Podman's must not cost new containers Docker's bridge. Blocks.
-    pub(super) fn expects_parked_rules(&self, id: &str, name: &str, has_bridge: bool) -> bool {
+    pub(super) fn expects_parked_rules(&self, id: &DockerNetworkId, name: &str, has_bridge: bool) -> bool {
         let Some(stopped) = self.stopped_with_rules() else {
-            return lists_network(&self.known().parked_networks, id, name);
+            return lists_network(&self.known().containers.parked_networks, id, name);
         };
         if stopped.is_empty() {
             return false;
@@ -166,20 +169,25 @@ impl DockerDriver {
     }
 
     /// A container's labels and the networks that it joins, if dockerd lists it. Blocks.
-    pub(super) fn labels_and_networks(&self, id: &str) -> Option<(BTreeMap<String, String>, BTreeSet<String>)> {
-        let container = self.list_for_join(&[id.to_owned()]).ok()?.pop()?;
+    pub(super) fn labels_and_networks(&self, id: &ContainerId) -> Option<(BTreeMap<String, String>, BTreeSet<String>)> {
+        let container = self.list_for_join(std::slice::from_ref(id)).ok()?.pop()?;
         let networks = container.next_networks();
         Some((container.labels, networks))
     }
 
     /// Whether dockerd lists a container as running. It does not while it starts the container. Blocks.
-    pub(super) fn is_listed_as_running(&self, id: &str) -> bool {
-        let can_ask = self.known().containers.is_some();
-        can_ask && self.list_for_join(&[id.to_owned()]).is_ok_and(|listed| listed.iter().any(ListedContainer::runs))
+    pub(super) fn is_listed_as_running(&self, id: &ContainerId) -> bool {
+        let can_ask = self.known().containers.are_listed();
+        can_ask
+            && self.list_for_join(std::slice::from_ref(id)).is_ok_and(|listed| listed.iter().any(ListedContainer::runs))
     }
 
-    /// The name of a container on a network that has settings, or is stopped with rules. `id` and `name` are Docker's.
-    pub(super) async fn neighbour_with_settings(&self, id: &str, name: &str) -> Result<Option<String>, DockerApiError> {
+    /// The name of a container on a network that has settings, or is stopped with rules. `name` is Docker's.
+    pub(super) async fn neighbour_with_settings(
+        &self,
+        id: &DockerNetworkId,
+        name: &str,
+    ) -> Result<Option<String>, DockerApiError> {
         let listed = match self.stopped_with_rules() {
             Some(stopped) => list_containers(&self.api, &[self.labelled_ids(), stopped].concat()).await?,
             // Just after dockerd's start, the candidates are not known yet.
@@ -194,7 +202,7 @@ impl DockerDriver {
     }
 
     /// Asks dockerd, because no event tells when a stopped container is connected to another network. Blocks.
-    fn list_for_join(&self, ids: &[String]) -> Result<Vec<ListedContainer>, DockerApiError> {
+    fn list_for_join(&self, ids: &[ContainerId]) -> Result<Vec<ListedContainer>, DockerApiError> {
         Handle::current().block_on(list_containers(&self.api.with_timeout(JOIN_QUERY_TIMEOUT), ids))
     }
 
@@ -213,35 +221,37 @@ impl DockerDriver {
             // If dockerd is going down, its last answer must stay.
             let Ok(listed) = list_containers(&self.api, &stopped).await else { continue };
             let networks = listed.iter().flat_map(ListedContainer::next_networks).into_set();
-            let has_changed = self.known().parked_networks != networks;
+            let has_changed = self.known().containers.parked_networks != networks;
             if has_changed {
                 tracing::info!(?networks, "the Docker networks of stopped containers with rules have changed");
-                self.known().parked_networks = networks;
+                self.known().containers.parked_networks = networks;
                 self.store_labelled_later();
             }
         }
     }
 
-    fn labelled_ids(&self) -> Vec<String> {
-        self.known().labelled.keys().cloned().collect()
+    fn labelled_ids(&self) -> Vec<ContainerId> {
+        self.known().containers.ids_where(|record| matches!(record.kind, ContainerKind::Labelled { .. }))
     }
 
     /// The ids of dockerd's containers that have rules and no endpoint. `None` until dockerd has listed its containers.
-    fn stopped_with_rules(&self) -> Option<Vec<String>> {
-        let containers = self.known().containers.clone()?;
-        Some(self.control.read_node(|node, _| node.stopped_with_rules(&containers)))
+    fn stopped_with_rules(&self) -> Option<Vec<ContainerId>> {
+        let all = self.known().containers.listed_ids()?.map(ContainerId::to_string).into_set();
+        let stopped = self.control.read_node(|node, _| node.stopped_with_rules(&all));
+        Some(stopped.into_iter().map(ContainerId::new).collect())
     }
 
     /// Updates the networks of these containers with settings. After a failure, dockerd's last answer stays.
-    pub(super) async fn find_networks(self: Arc<DockerDriver>, ids: Vec<String>) {
+    pub(super) async fn find_networks(self: Arc<DockerDriver>, ids: Vec<ContainerId>) {
         for container in list_containers(&self.api, &ids).await.unwrap_or_default() {
             self.note_networks(&container.id, container.next_networks());
         }
     }
 
     /// Stores a container's networks for dockerd's next start, if it has settings among its labels.
-    fn note_networks(self: &Arc<DockerDriver>, id: &str, networks: BTreeSet<String>) {
-        if let Some(known) = self.known().labelled.get_mut(id)
+    fn note_networks(self: &Arc<DockerDriver>, id: &ContainerId, networks: BTreeSet<String>) {
+        if let Some(record) = self.known().containers.get_mut(id)
+            && let ContainerKind::Labelled { networks: known } = &mut record.kind
             && known.as_ref() != Some(&networks)
         {
             *known = Some(networks);
@@ -257,18 +267,7 @@ impl DockerDriver {
     /// Stores what is known of labels. After a reboot, dockerd starts containers before its API answers.
     pub(super) async fn store_labelled(&self) {
         let _turn = self.storing_labelled.lock().await;
-        let labels = {
-            let known = self.known();
-            let networks = known.labelled.values().flatten().flatten().chain(&known.parked_networks);
-            // After a downgrade, 0.8 needs this list to keep a backend whose image is gone.
-            let own_service = known.image_labels.iter().filter(|(_, of_image)| !of_image.contains(SERVICE_LABEL));
-            StoredLabels {
-                networks: networks.cloned().into_set(),
-                own_service_labels: own_service.map(|(id, _)| id).chain(&known.own_service_labels).cloned().into_set(),
-                plain_containers: known.plain_containers.clone(),
-                image_labels: known.image_labels.clone(),
-            }
-        };
+        let labels = self.known().containers.to_stored();
         let control = self.control.clone();
         if let Err(e) = blocking(move || control.replace_stored_labels(labels)).await {
             tracing::warn!("cannot save which of Docker's containers and networks have rules: {e}");
@@ -292,7 +291,7 @@ mod tests {
         ] {
             let listed = json!({ "Id": "1", "State": state, "NetworkSettings": { "Networks": networks } });
             let container: ListedContainer = serde_json::from_value(listed).unwrap();
-            assert_eq!(container.may_join("0a1b2c", "shop"), expected, "{state} on {networks}");
+            assert_eq!(container.may_join(&DockerNetworkId::new("0a1b2c"), "shop"), expected, "{state} on {networks}");
         }
     }
 
@@ -300,7 +299,7 @@ mod tests {
     fn a_stopped_container_without_networks_may_join_only_its_first_one() {
         let listed = json!({ "Id": "1", "State": "exited", "HostConfig": { "NetworkMode": "jobs" } });
         let container: ListedContainer = serde_json::from_value(listed).unwrap();
-        assert!(container.may_join("3d4e5f", "jobs"));
-        assert!(!container.may_join("0a1b2c", "shop"));
+        assert!(container.may_join(&DockerNetworkId::new("3d4e5f"), "jobs"));
+        assert!(!container.may_join(&DockerNetworkId::new("0a1b2c"), "shop"));
     }
 }

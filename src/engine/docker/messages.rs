@@ -12,6 +12,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{AddressAllocator, Bind, NewNetwork, Protocol, PublishMode, Published, Refusal};
 use vxmesh_datapath::wire::mac::Mac;
 
+use super::ids::DockerNetworkId;
 use crate::daemon::endpoints::engine::HostPortRequest;
 use crate::engine::containers::{self, nullable};
 use crate::engine::settings::{EngineSettings, SettingSource};
@@ -30,9 +31,8 @@ const DOCKER_EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct DriverNetworkRequest {
-    /// Docker's id.
     #[serde(rename = "NetworkID")]
-    pub(super) id: String,
+    pub(super) id: DockerNetworkId,
     #[serde(default, deserialize_with = "nullable")]
     options: BTreeMap<String, Value>,
     #[serde(default, rename = "IPv4Data", deserialize_with = "nullable")]
@@ -86,9 +86,8 @@ pub(super) struct IpamAddressRequest {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct DriverEndpointRequest {
-    /// Docker's id of the network.
     #[serde(rename = "NetworkID")]
-    pub(super) network: String,
+    pub(super) network: DockerNetworkId,
     /// Docker's id of the endpoint.
     #[serde(rename = "EndpointID")]
     pub(super) id: String,

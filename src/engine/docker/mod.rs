@@ -16,13 +16,14 @@
 //! | `replies` | the form of replies, and those that never change |
 //! | [`relay`] | the managed plug-in's process, which relays calls to the daemon |
 //! | [`install`] | `vxmesh install docker` |
-//! | `ids` | our ids for Docker's objects |
+//! | `ids` | Docker's ids, and ours for its objects |
 //! | `options` | the options of networks |
 //! | `ipam`, `pending_pools` | the IPAM driver, for standalone Docker; the subnets that it has promised |
 //! | `standalone` | reconciles networks with a standalone dockerd |
 //! | `network_list` | what dockerd lists of those networks |
 //! | `adoption` | binds a network that dockerd creates again to the one that the cluster has kept |
 //! | `network_settings` | whether an older network of the same name can stand in for a new one |
+//! | `container_records` | what the daemon knows of Docker's containers |
 //! | `containers` | names, aliases and services of this host's containers |
 //! | `network_order` | tells the resolver the order of a container's networks, and its names on Docker's own |
 //! | `events` | reads dockerd's event stream |
@@ -51,6 +52,7 @@ pub mod api;
 mod backend_health;
 mod call_filter;
 mod container_labels;
+mod container_records;
 mod containers;
 pub(crate) mod context;
 mod context_socket;

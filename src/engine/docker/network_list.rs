@@ -10,6 +10,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::NetworkRecord;
 
 use super::api::{DockerApi, DockerApiError};
+use super::ids::DockerNetworkId;
 use super::messages::DriverNetworkRequest;
 use super::network_settings::NetworkSettings;
 use super::options::{self, OPTION_LABEL_PREFIX};
@@ -31,7 +32,7 @@ pub(super) const MUST_MATCH_LABEL: &str = "vxmesh.must-match";
 #[serde(rename_all = "PascalCase")]
 pub(super) struct NetworkListItem {
     pub(super) name: String,
-    pub(super) id: String,
+    pub(super) id: DockerNetworkId,
     #[serde(default)]
     scope: String,
     #[serde(default)]
@@ -115,7 +116,7 @@ pub(super) fn named_subnets(record: &NetworkRecord) -> Vec<IpNet> {
 }
 
 /// A network's name until Docker tells the real one.
-pub(super) fn provisional(id: &str) -> String {
+pub(super) fn provisional(id: &DockerNetworkId) -> String {
     format!("docker.{id:.12}")
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
 
-use super::ids;
+use super::ids::{self, DockerNetworkId};
 use super::inspect::{ContainerInspect, DockerEndpointSettings};
 use super::state::DockerDriver;
 use crate::host::dns::{EngineContainer, JoinedNetwork};
@@ -20,7 +20,7 @@ const NETWORK_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ListedNetwork {
-    id: String,
+    id: DockerNetworkId,
     #[serde(default)]
     internal: bool,
 }
@@ -43,7 +43,7 @@ impl DockerDriver {
         for (name, settings) in joined {
             let is_ours = self.find_network(&settings.network).is_some();
             networks.push(JoinedNetwork {
-                id: settings.network.clone(),
+                id: settings.network.to_string(),
                 name: name.clone(),
                 endpoint: ids::endpoint(&settings.endpoint),
                 dns_names: if is_ours { Vec::new() } else { dns_names(container, name, settings) },
@@ -55,12 +55,12 @@ impl DockerDriver {
             backend.map(|backend| backend.service.clone())
         });
         let name = container.name.trim_start_matches('/').to_owned();
-        self.control.engine_names().describe(EngineContainer { id: container.id.clone(), name, service, networks });
+        self.control.engine_names().describe(EngineContainer { id: container.id.to_string(), name, service, networks });
     }
 
-    /// Docker's ids of a container's internal networks. One that dockerd does not list in time counts as not internal.
+    /// A container's internal networks. One that dockerd does not list in time counts as not internal.
     /// Docker's resolver may then get a name too many, but one that it has.
-    async fn internal_networks_of(&self, container: &ContainerInspect) -> BTreeSet<String> {
+    async fn internal_networks_of(&self, container: &ContainerInspect) -> BTreeSet<DockerNetworkId> {
         let are_all_known = container.networks().all(|id| self.known().is_internal.contains_key(id));
         if !are_all_known {
             match self.api.with_timeout(NETWORK_LIST_TIMEOUT).get::<Vec<ListedNetwork>>("/networks").await {
@@ -70,7 +70,7 @@ impl DockerDriver {
         }
 
         let known = self.known();
-        container.networks().filter(|id| known.is_internal.get(*id) == Some(&true)).map(str::to_owned).into_set()
+        container.networks().filter(|id| known.is_internal.get(*id) == Some(&true)).cloned().into_set()
     }
 }
 

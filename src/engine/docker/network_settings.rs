@@ -154,6 +154,7 @@ mod tests {
     use vxmesh_controlplane::tables::{Id, NewNetwork, ServiceCreate};
 
     use super::*;
+    use crate::engine::docker::ids::DockerNetworkId;
     use crate::engine::docker::state::provide_network;
     use crate::engine::docker::swarm_testing::{Cluster, NODE_TIME};
 
@@ -227,9 +228,11 @@ mod tests {
             let subnets = vec![format!("10.201.{number}.0/24").parse().unwrap()];
             let new = NewNetwork { name: name.clone(), internal, options, subnets, labels, ..NewNetwork::default() };
             let creator = control.clone();
-            crate::host::thread_pools::blocking(move || provide_network(&creator, &number.to_string(), new))
-                .await
-                .unwrap();
+            crate::host::thread_pools::blocking(move || {
+                provide_network(&creator, &DockerNetworkId::new(number.to_string()), new)
+            })
+            .await
+            .unwrap();
 
             let refusal = control.read_node(|node, _| settings(&name, wanted).refusal(node));
             assert_eq!(refusal.is_some(), expected.is_some(), "{older} -> {wanted}: {refusal:?}");

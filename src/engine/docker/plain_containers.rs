@@ -13,6 +13,8 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::BridgeLoss;
 use vxmesh_controlplane::tables::{Id, NetworkRecord};
 
+use super::container_records::ContainerKind;
+use super::ids::{ContainerId, DockerNetworkId};
 use super::inspect::{ContainerInspect, RESTART_PROMISE, SERVICE_ID_LABEL};
 use super::labelled::{has_settings, lists_network};
 use super::network_list::is_provisional;
@@ -40,19 +42,19 @@ impl DockerDriver {
         if self.api.is_before_docker_28() {
             return false;
         }
-        container_id::find(sandbox).is_some_and(|id| self.is_plain(&id, joining))
+        container_id::find(sandbox).is_some_and(|id| self.is_plain(&ContainerId::new(id), joining))
     }
 
     /// Whether a container is known to be plain, apart from what the network `joining` gives it. Blocks.
-    pub(super) fn is_plain(&self, id: &str, joining: &Id) -> bool {
+    pub(super) fn is_plain(&self, id: &ContainerId, joining: &Id) -> bool {
         if self.control.container_has_rules(id) {
             return false;
         }
 
         // A dockerd that is starting answers only after it has started its containers.
-        let can_ask = self.known().containers.is_some();
+        let can_ask = self.known().containers.are_listed();
         let listed = if can_ask { self.labels_and_networks(id) } else { None };
-        let inspected = self.known().plain_containers.get(id).cloned();
+        let inspected = self.known().containers.get(id).and_then(|record| record.kind.plain_networks().cloned());
         let networks = match (listed, &inspected) {
             (Some((labels, networks)), _) if are_plain(&labels) => networks,
             (None, Some(inspected)) => inspected.clone(),
@@ -83,17 +85,16 @@ impl DockerDriver {
             return Ok(());
         }
 
-        if let Some(id) = container_id::find(sandbox) {
+        if let Some(id) = container_id::find(sandbox).map(ContainerId::new) {
             // A running container that gets rules keeps the bridge until its restart, and `status` says so.
             if self.is_listed_as_running(&id) {
                 return Ok(());
             }
-            self.known().plain_containers.remove(&id);
-            self.store_labelled_later();
+            self.set_plain_networks(&id, None);
         }
 
         // A user who sees the error decides, and may not want another start.
-        let is_boot = self.known().containers.is_none();
+        let is_boot = !self.known().containers.are_listed();
         let next_step = if is_boot { RESTART_PROMISE } else { "start it again" };
         Err(Error::invalid(format!(
             "the container has new rules on network {}, so it must start without Docker's bridge: {next_step}",
@@ -117,19 +118,28 @@ impl DockerDriver {
         let networks: BTreeSet<String> = container.network_settings.networks.keys().cloned().into_set();
         let is_on_ours = || self.control.all_networks().iter().any(|network| self.may_be_among(network, &networks));
 
-        let has_changed = if has_plain_settings(container) && is_on_ours() {
-            self.known().plain_containers.insert(container.id.clone(), networks.clone()) != Some(networks)
-        } else {
-            self.known().plain_containers.remove(&container.id).is_some()
-        };
-        if has_changed {
+        let is_plain = has_plain_settings(container) && is_on_ours();
+        self.set_plain_networks(&container.id, is_plain.then_some(networks));
+    }
+
+    /// Stores that a container is plain on these `networks`, or with `None` that it is not known to be.
+    fn set_plain_networks(self: &Arc<DockerDriver>, id: &ContainerId, networks: Option<BTreeSet<String>>) {
+        if let Some(record) = self.known().containers.get_mut(id)
+            && record.kind.plain_networks() != networks.as_ref()
+        {
+            record.kind = networks.map_or(ContainerKind::Unknown, |networks| ContainerKind::Plain { networks });
             self.store_labelled_later();
         }
     }
 
     /// If a plain container has lost Docker's bridge all the same, records to whom, for `status` and `explain`.
-    /// `docker_id` is Docker's id of the endpoint's network.
-    pub(super) async fn record_bridge_loss(&self, container: &ContainerInspect, docker_id: &str, endpoint: Id) {
+    /// `docker_id` is that of the endpoint's network.
+    pub(super) async fn record_bridge_loss(
+        &self,
+        container: &ContainerInspect,
+        docker_id: &DockerNetworkId,
+        endpoint: Id,
+    ) {
         let Some(network) = self.control.network_with_suspected_loss(&endpoint) else { return };
         if !has_plain_settings(container) || self.control.container_has_rules(&container.id) {
             return;
@@ -145,7 +155,9 @@ impl DockerDriver {
         };
 
         let control = self.control.clone();
-        if let Err(e) = blocking(move || control.set_bridge_loss(&endpoint, BridgeLoss::To(neighbour))).await {
+        if let Err(e) =
+            blocking(move || control.set_bridge_loss(&endpoint, BridgeLoss::To(neighbour))).await
+        {
             tracing::warn!("cannot record why container {:.12} is not on Docker's bridge: {e}", container.id);
         }
     }

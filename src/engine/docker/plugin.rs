@@ -18,6 +18,7 @@ use vxmesh_controlplane::tables::{AddressAllocator, Id, NetworkRecord, NewNetwor
 use vxmesh_datapath::core::limits::abridge::abridge;
 use vxmesh_datapath::wire::mac::Mac;
 
+use super::ids::DockerNetworkId;
 use super::messages::{self, read};
 use super::paths::root_of_dockerd;
 use super::replies::{self, DriverScope};
@@ -111,7 +112,7 @@ impl DockerDriver {
     /// network stays internal until Swarm's list of networks says otherwise.
     fn allocate_network(&self, network: &messages::DriverNetworkRequest) -> Value {
         self.known().freed.remove(&network.id);
-        let request = network.request(network.id.clone(), AddressAllocator::Engine);
+        let request = network.request(network.id.to_string(), AddressAllocator::Engine);
         let new = NewNetwork { internal: true, ..request };
         let mut reply = replies::allocated(network);
         if let Err(why) = provide_network(&self.control, &network.id, new) {
@@ -295,7 +296,7 @@ impl DockerDriver {
     fn expected_rules(
         self: &Arc<DockerDriver>,
         scope: DriverScope,
-        docker_id: &str,
+        docker_id: &DockerNetworkId,
         network: &NetworkRecord,
         interface: &messages::DriverEndpointInterface,
         sandbox: &Path,
@@ -317,7 +318,7 @@ impl DockerDriver {
         }
     }
 
-    fn network_to_join(&self, scope: DriverScope, docker_id: &str) -> Result<NetworkRecord, Error> {
+    fn network_to_join(&self, scope: DriverScope, docker_id: &DockerNetworkId) -> Result<NetworkRecord, Error> {
         let network = match scope {
             DriverScope::Host => self.network_for_container(docker_id)?,
             DriverScope::Swarm => self.find_network(docker_id).and_then(|id| self.control.known_network(&id)),
@@ -342,7 +343,7 @@ impl DockerDriver {
     fn any_container_may_have_rules(
         self: &Arc<DockerDriver>,
         scope: DriverScope,
-        docker_id: &str,
+        docker_id: &DockerNetworkId,
         network: &NetworkRecord,
     ) -> bool {
         self.control.awaits_description(&network.id)
@@ -392,7 +393,7 @@ fn static_route((to, via): &(IpNet, IpAddr)) -> Value {
     json!({ "Destination": to, "RouteType": 0, "NextHop": via })
 }
 
-fn unknown(network: &str) -> Error {
+fn unknown(network: &DockerNetworkId) -> Error {
     Refusal::NotFound(format!(
         "Docker network {network} is not in this host's vxmesh cluster: run `vxmesh node ls` to check that this host \
          is in the same cluster as the Swarm managers"

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
+use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{AddressAllocator, Id, listed};
 
 use super::api::DockerApiError;
-use super::ids::SWARM_DRIVER;
+use super::ids::{ContainerId, SWARM_DRIVER};
 use super::state::DockerDriver;
 use super::{context_socket, old_overlays, sockets, unplugged, user_chain};
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
@@ -138,9 +139,9 @@ impl DockerDriver {
     /// Applies labels again that have failed, or have not come since the last call, which has left `paused`. Returns
     /// the problems that remain.
     async fn retry_labels(self: &Arc<DockerDriver>, paused: &mut BTreeMap<Id, String>) -> Vec<ActiveProblem> {
-        let mut containers = self.containers_with_label_problems();
+        let mut containers = self.containers_with_label_problems().into_iter().into_set();
         // The inspection after a task's only event of health may have failed.
-        containers.extend(self.control.unready_tasks());
+        containers.extend(self.control.unready_tasks().into_iter().map(ContainerId::new));
         for container in containers {
             self.sync_container(&container).await;
         }
@@ -159,7 +160,9 @@ impl DockerDriver {
     /// The names of the endpoints that are paused, although no problem with their labels is known.
     fn undescribed_endpoints(&self) -> BTreeMap<Id, String> {
         let mut paused = self.control.paused_endpoints();
-        paused.retain(|id, _| !self.known().label_problems.contains_key(id));
+        for endpoint in self.known().containers.records().flat_map(|record| record.label_problems.keys()) {
+            paused.remove(endpoint);
+        }
         paused
     }
 
@@ -167,8 +170,9 @@ impl DockerDriver {
     fn recorded_problems(&self) -> Vec<ActiveProblem> {
         let known = self.known();
         let of_swarm = known.swarm_problems.iter();
-        let of_labels = known.label_problems.values().map(|(_, problem)| problem);
-        of_swarm.chain(of_labels).chain(known.stopped_containers.values()).cloned().collect()
+        let of_labels = known.containers.records().flat_map(|record| record.label_problems.values());
+        let of_restarts = known.containers.records().filter_map(|record| record.restart_problem.as_ref());
+        of_swarm.chain(of_labels).chain(of_restarts).cloned().collect()
     }
 
     /// Problems that dockerd's API does not show. Blocks.

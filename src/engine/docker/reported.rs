@@ -6,7 +6,7 @@ use serde::Deserialize;
 use vxmesh_controlplane::tables::SERVICE_LABEL;
 
 use super::api::DockerApiError;
-use super::ids;
+use super::ids::{self, ContainerId};
 use super::inspect::{ContainerNetworkSettings, SERVICE_ID_LABEL, is_one_off};
 use super::state::DockerDriver;
 use crate::engine::containers::nullable;
@@ -17,7 +17,7 @@ use crate::host::thread_pools::blocking;
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct RunningContainer {
-    id: String,
+    id: ContainerId,
     #[serde(default, deserialize_with = "nullable")]
     names: Vec<String>,
     /// The list also has containers that are between two restarts.
@@ -108,10 +108,10 @@ impl DockerDriver {
         let networks = &owner.network_settings.networks;
         let ours = networks.values().filter(|joined| self.find_network(&joined.network).is_some());
         ReportedContainer {
-            id: container.id.clone(),
+            id: container.id.to_string(),
             name: container.name().to_owned(),
             labels,
-            network_owner: owner.id.clone(),
+            network_owner: owner.id.to_string(),
             endpoints: ours.map(|joined| ids::endpoint(&joined.endpoint)).collect(),
             // Started with `--network none`.
             is_isolated: networks.contains_key("none"),

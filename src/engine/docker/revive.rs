@@ -12,9 +12,10 @@ use serde::Deserialize;
 use vxmesh_controlplane::compact::OrderBy;
 
 use super::api::DockerApiError;
+use super::ids::ContainerId;
 use super::inspect::SERVICE_ID_LABEL;
 use super::state::DockerDriver;
-use crate::daemon::monitor::problem::codes;
+use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::monitor::supervisor::{Backoff, Job};
 use crate::engine::containers::nullable;
 
@@ -32,14 +33,14 @@ const MAX_REVIVALS_PER_ROUND: usize = 32;
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ExitedContainer {
-    id: String,
+    id: ContainerId,
     #[serde(default, deserialize_with = "nullable")]
     labels: BTreeMap<String, String>,
 }
 
-/// When each exited container is looked at next, by id.
+/// When each exited container is looked at next.
 #[derive(Default)]
-struct RevivalSchedule(BTreeMap<String, (Instant, Backoff)>);
+struct RevivalSchedule(BTreeMap<ContainerId, (Instant, Backoff)>);
 
 /// Runs until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
@@ -67,7 +68,9 @@ impl RevivalSchedule {
     async fn round(&mut self, docker: &DockerDriver, now: Instant) -> Result<(), DockerApiError> {
         let exited: Vec<ExitedContainer> = docker.api.get(EXITED_CONTAINERS_PATH).await?;
         self.set_containers(exited, now);
-        docker.known().stopped_containers.retain(|id, _| self.0.contains_key(id));
+        for id in docker.given_up_containers().iter().filter(|id| !self.0.contains_key(id)) {
+            docker.set_restart_problem(id, None);
+        }
 
         let mut due: Vec<_> = self.0.iter_mut().filter(|(_, (due, _))| *due <= now).collect();
         due.order_by_key(|(_, (due, _))| *due);
@@ -98,27 +101,35 @@ impl RevivalSchedule {
 impl DockerDriver {
     /// Tries to start a container of our networks, and returns true, if dockerd has given it up. Why it fails does not
     /// matter: Docker has no error codes, and any cause may pass.
-    async fn start_if_given_up(&self, id: &str) -> Result<bool, DockerApiError> {
+    async fn start_if_given_up(&self, id: &ContainerId) -> Result<bool, DockerApiError> {
         let container = match self.container(id).await {
             Err(DockerApiError::Refused(404, _)) => return Ok(false),
             inspected => inspected?,
         };
         let is_ours = container.networks().any(|id| self.find_network(id).is_some());
         let Some(why) = container.restart_failure().filter(|_| is_ours) else {
-            self.known().stopped_containers.remove(id);
+            self.set_restart_problem(id, None);
             return Ok(false);
         };
 
         let name = container.name.trim_start_matches('/');
-        self.known().stopped_containers.insert(id.to_owned(), codes::container_stopped(name, why));
+        self.set_restart_problem(id, Some(codes::container_stopped(name, why)));
         match self.api.ask(Method::POST, &format!("/containers/{id}/start"), "", Bytes::new()).await {
             Ok(_) => {
                 tracing::info!("restarted container {name}, which Docker had failed to start");
-                self.known().stopped_containers.remove(id)
+                self.set_restart_problem(id, None);
             }
-            Err(e) => self.known().stopped_containers.insert(id.to_owned(), codes::container_stopped(name, e)),
-        };
+            Err(e) => self.set_restart_problem(id, Some(codes::container_stopped(name, e))),
+        }
         Ok(true)
+    }
+
+    fn given_up_containers(&self) -> Vec<ContainerId> {
+        self.known().containers.ids_where(|record| record.restart_problem.is_some())
+    }
+
+    fn set_restart_problem(&self, id: &ContainerId, problem: Option<ActiveProblem>) {
+        self.update_record(id, |record| record.restart_problem = problem);
     }
 }
 
@@ -131,6 +142,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::engine::docker::ids::DockerNetworkId;
     use crate::engine::docker::state::provide_network;
     use vxmesh_controlplane::tables::NewNetwork;
 
@@ -165,7 +177,9 @@ mod tests {
         let blue =
             NewNetwork { name: "blue".into(), subnets: vec!["10.77.0.0/24".parse().unwrap()], ..Default::default() };
         let creator = control.clone();
-        crate::host::thread_pools::blocking(move || provide_network(&creator, "n1", blue)).await.unwrap();
+        crate::host::thread_pools::blocking(move || provide_network(&creator, &DockerNetworkId::new("n1"), blue))
+            .await
+            .unwrap();
         let socket = dir.path().join("docker.sock");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let dockerd = flaky_dockerd(Arc::clone(&asked));
@@ -174,7 +188,7 @@ mod tests {
         let mut now = Instant::now();
         for (is_ok, problems) in [(false, 0), (true, 1), (true, 0)] {
             assert_eq!(schedule.round(&docker, now).await.is_ok(), is_ok);
-            assert_eq!(docker.known().stopped_containers.len(), problems);
+            assert_eq!(docker.given_up_containers().len(), problems);
             now = schedule.next().unwrap();
         }
         let count = |path: &str| asked.lock().unwrap().iter().filter(|asked| *asked == path).count();

@@ -13,6 +13,7 @@ use vxmesh_controlplane::tables::{AddressAllocator, COMPOSE_PROJECT_LABEL, Id, N
 
 use super::adoption::NetworkBinding;
 use super::api::DockerApiError;
+use super::ids::DockerNetworkId;
 use super::inspect::{COMPOSE_ONE_OFF_LABEL, is_one_off};
 use super::ipam::IPAM_ADDRESS_SPACE;
 use super::network_list::{
@@ -153,7 +154,8 @@ impl DockerDriver {
         }
 
         // If other hosts use the network, its first record stays, and Docker gets it by another id.
-        let docker_ids: Vec<&String> = known.iter().filter(|(_, other)| *other == id).map(|(name, _)| name).collect();
+        let docker_ids: Vec<&DockerNetworkId> =
+            known.iter().filter(|(_, other)| *other == id).map(|(name, _)| name).collect();
         match self.control.known_network(id) {
             Some(_) if docker_ids.iter().any(|docker_id| ids::networks(docker_id).contains(id)) => {
                 self.control.remove_network(&id.to_string())?;

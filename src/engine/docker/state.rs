@@ -11,13 +11,14 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{Id, NetworkRecord, NewNetwork};
 
 use super::api::DockerApi;
+use super::container_records::{ContainerRecord, DockerContainers};
+use super::ids::{ContainerId, DockerNetworkId};
 use super::messages::DriverEndpointInterface;
 use super::network_settings::NetworkSettings;
 use super::pending_pools::PendingPools;
 use super::replies::DriverScope;
 use super::{ids, options};
 use crate::daemon::Control;
-use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::daemon::monitor::problem::ActiveProblem;
 use crate::host::Error;
 
@@ -36,24 +37,24 @@ pub(super) struct DockerDriver {
     pub(super) host_ports_changed: Notify,
     /// Wakes the task that restarts containers, when dockerd answers again.
     pub(super) reconnected: Notify,
-    /// Held while [`DockerDriverState::labelled`] is stored, so that an older state cannot overtake a newer one.
+    /// Held while [`DockerDriverState::containers`] are stored, so that an older state cannot overtake a newer one.
     pub(super) storing_labelled: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct DockerDriverState {
     /// Our ids of networks, by Docker's.
-    pub(super) networks: BTreeMap<String, Id>,
+    pub(super) networks: BTreeMap<DockerNetworkId, Id>,
     /// How this host's user has last described the networks whose records do not tell: adopted and unnamed ones.
     pub(super) network_settings: BTreeMap<Id, NetworkSettings>,
-    /// Whether each network of any driver is internal, by Docker's ids, as dockerd has last listed them.
-    pub(super) is_internal: BTreeMap<String, bool>,
+    /// Whether each network of any driver is internal, as dockerd has last listed them.
+    pub(super) is_internal: BTreeMap<DockerNetworkId, bool>,
     /// Endpoints between CreateEndpoint and Join.
     pub(super) created: BTreeMap<String, DriverEndpointInterface>,
     /// The addresses of endpoints between Leave and ReleaseAddress.
     pub(super) left_addresses: BTreeSet<IpAddr>,
-    /// Docker's ids of networks that Swarm has removed.
-    pub(super) freed: BTreeSet<String>,
+    /// The networks that Swarm has removed.
+    pub(super) freed: BTreeSet<DockerNetworkId>,
     /// The networks without Swarm that dockerd has had, and since when its list lacks them.
     pub(super) unlisted_since: BTreeMap<Id, Option<Instant>>,
     /// When the daemon last asked dockerd to create each of them.
@@ -62,8 +63,8 @@ pub(super) struct DockerDriverState {
     pub(super) user_created_at: Option<Instant>,
     /// When dockerd last removed a container of each Compose project, if that was recently.
     pub(super) project_removals: BTreeMap<String, Instant>,
-    /// Why the cluster has refused networks that containers here need, by Docker's ids.
-    pub(super) refused: BTreeMap<String, String>,
+    /// Why the cluster has refused networks that containers here need.
+    pub(super) refused: BTreeMap<DockerNetworkId, String>,
     /// On the Swarm leader: the problems of its networks and services.
     pub(super) swarm_problems: Vec<ActiveProblem>,
     /// The problems of names that mean different networks in this Docker and in the cluster.
@@ -71,26 +72,9 @@ pub(super) struct DockerDriverState {
     /// The names of containers that mount the proxy's socket, by their process ids.
     pub(super) socket_mounters: BTreeMap<u32, String>,
     pub(super) undone_chmod: Option<UndoneChmod>,
-    /// The containers with settings among their labels, by id, each with its networks once they are known.
-    pub(super) labelled: BTreeMap<String, Option<BTreeSet<String>>>,
-    /// The ids of all containers, also stopped ones. `None` until the running dockerd has listed them.
-    pub(super) containers: Option<BTreeSet<String>>,
-    /// The networks of the stopped containers that have rules, as dockerd has last listed them.
-    pub(super) parked_networks: BTreeSet<String>,
-    /// See [`StoredLabels::own_service_labels`].
-    pub(super) own_service_labels: BTreeSet<String>,
-    /// See [`StoredLabels::plain_containers`].
-    pub(super) plain_containers: BTreeMap<String, BTreeSet<String>>,
-    /// See [`StoredLabels::image_labels`].
-    pub(super) image_labels: BTreeMap<String, BTreeSet<String>>,
-    /// Endpoints whose labels do not hold as they are written, each with its container's id.
-    pub(super) label_problems: BTreeMap<Id, (String, ActiveProblem)>,
+    pub(super) containers: DockerContainers,
     /// The endpoints whose containers have got a stop signal, and may still be shutting down.
     pub(super) stopping: BTreeSet<Id>,
-    /// The ids of the containers whose state as backends can change without an event: see [`super::backend_health`].
-    pub(super) polled_backends: BTreeSet<String>,
-    /// Containers that are to run, and cannot get their networks, by their ids.
-    pub(super) stopped_containers: BTreeMap<String, ActiveProblem>,
     /// Why sockets are missing.
     pub(super) socket_problems: BTreeMap<DockerSocketRole, ActiveProblem>,
 }
@@ -113,7 +97,11 @@ pub(super) enum DockerSocketRole {
 }
 
 /// Creates a Docker network in the cluster. `new` has the options as the user typed them.
-pub(super) fn provide_network(control: &Control, id: &str, mut new: NewNetwork) -> Result<NetworkRecord, Error> {
+pub(super) fn provide_network(
+    control: &Control,
+    id: &DockerNetworkId,
+    mut new: NewNetwork,
+) -> Result<NetworkRecord, Error> {
     options::check_ipv6_option(&new.options, &new.subnets)?;
     let (vni, rules) = options::translate(&mut new.options)?;
 
@@ -130,21 +118,17 @@ pub(super) fn provide_network(control: &Control, id: &str, mut new: NewNetwork) 
 impl DockerDriver {
     /// Loads the stored network ids. `socket` is dockerd's.
     pub(super) fn new(control: Arc<Control>, socket: &Path) -> Result<DockerDriver, Error> {
-        let networks = control.engine_networks()?.into_iter().into_map();
-        // The stored networks count as one container's, until dockerd lists its own.
-        let StoredLabels { networks: parked_networks, own_service_labels, plain_containers, image_labels } =
-            control.stored_labels()?;
-        let labelled = [(String::new(), Some(parked_networks.clone()))].into();
+        let networks = control
+            .engine_networks()?
+            .into_iter()
+            .map(|(docker_id, id)| (DockerNetworkId::new(docker_id), id))
+            .into_map();
         Ok(DockerDriver {
             api: DockerApi::new(socket),
             known: Mutex::new(DockerDriverState {
                 networks,
                 network_settings: control.engine_network_settings()?,
-                labelled,
-                parked_networks,
-                own_service_labels,
-                plain_containers,
-                image_labels,
+                containers: DockerContainers::restore(control.stored_labels()?),
                 ..DockerDriverState::default()
             }),
             pending_pools: PendingPools::default(),
@@ -161,9 +145,18 @@ impl DockerDriver {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn remember_network(&self, name: &str, id: Id) -> Result<(), Error> {
-        self.control.keep_engine_network(name, Some(&id))?;
-        self.known().networks.insert(name.to_owned(), id);
+    /// Changes a container's record, unless the container has been removed meanwhile.
+    pub(super) fn update_record<T>(
+        &self,
+        id: &ContainerId,
+        change: impl FnOnce(&mut ContainerRecord) -> T,
+    ) -> Option<T> {
+        self.known().containers.get_mut(id).map(change)
+    }
+
+    pub(super) fn remember_network(&self, docker_id: &DockerNetworkId, id: Id) -> Result<(), Error> {
+        self.control.keep_engine_network(docker_id, Some(&id))?;
+        self.known().networks.insert(docker_id.clone(), id);
         Ok(())
     }
 
@@ -182,14 +175,14 @@ impl DockerDriver {
         Ok(())
     }
 
-    pub(super) fn forget_network(&self, name: &str) -> Result<(), Error> {
-        self.control.keep_engine_network(name, None)?;
-        self.known().networks.remove(name);
+    pub(super) fn forget_network(&self, docker_id: &DockerNetworkId) -> Result<(), Error> {
+        self.control.keep_engine_network(docker_id, None)?;
+        self.known().networks.remove(docker_id);
         Ok(())
     }
 
     /// Our network for one of Docker's, if the cluster knows it.
-    pub(super) fn find_network(&self, id: &str) -> Option<Id> {
+    pub(super) fn find_network(&self, id: &DockerNetworkId) -> Option<Id> {
         let known = self.known().networks.get(id).cloned();
         let mut all = known.into_iter().chain(ids::networks(id));
         all.find(|id| self.control.known_network(id).is_some())

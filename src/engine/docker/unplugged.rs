@@ -4,6 +4,7 @@
 use serde::Deserialize;
 
 use super::api::DockerApiError;
+use super::ids::DockerNetworkId;
 use super::inspect::ContainerNetworkSettings;
 use super::state::DockerDriver;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
@@ -25,7 +26,7 @@ pub(super) async fn problems(docker: &DockerDriver) -> Result<Vec<ActiveProblem>
     Ok(unplugged(listed, |network| docker.find_network(network).is_some()))
 }
 
-fn unplugged(listed: Vec<ListedState>, is_ours: impl Fn(&str) -> bool) -> Vec<ActiveProblem> {
+fn unplugged(listed: Vec<ListedState>, is_ours: impl Fn(&DockerNetworkId) -> bool) -> Vec<ActiveProblem> {
     let mut problems = Vec::new();
     for container in listed.iter().filter(|container| container.state == "running") {
         let mut networks = container.network_settings.networks.iter();
@@ -56,7 +57,7 @@ mod tests {
             let networks = json!({ "blue": { "NetworkID": network, "EndpointID": endpoint } });
             json!({ "Names": [name], "State": state, "NetworkSettings": { "Networks": networks } })
         });
-        let found = unplugged(serde_json::from_value(json!(listed)).unwrap(), |network| network == "ours");
+        let found = unplugged(serde_json::from_value(json!(listed)).unwrap(), |network| &**network == "ours");
         assert_eq!(found, [codes::container_unplugged("web.3", "blue")]);
     }
 }

@@ -7,6 +7,8 @@ use vxmesh_controlplane::tables::COMPOSE_PROJECT_LABEL;
 use vxmesh_datapath::core::policy::{Action, Direction, RuleSpec, Subject};
 
 use super::*;
+use crate::engine::docker::container_records::{ContainerKind, DockerdState};
+use crate::engine::docker::ids::ContainerId;
 
 /// That of the network `shop`, which the cluster has, and dockerd lacks.
 const SHOP_SUBNET: &str = "10.201.0.0/24";
@@ -58,8 +60,7 @@ async fn with_host(test: impl FnOnce(MockDockerHost) + Send + 'static) {
         let rule = RuleSpec::new(Action::Deny, Direction::Egress, "private");
         let shop = control.provide_network_with_rules(&new, [7; 32], &[rule])?.id;
         let docker = Arc::new(DockerDriver::new(control, &socket)?);
-        docker.known().containers = Some(Default::default());
-        docker.known().labelled.clear();
+        docker.known().containers.take_list([]);
         test(MockDockerHost { docker, lists, shop });
         Ok(())
     });
@@ -91,13 +92,19 @@ impl MockDockerHost {
     fn list_shop(&self) {
         let offered = json!({ "Name": "shop", "Id": "offered", "IPAM": { "Config": [{ "Subnet": SHOP_SUBNET }] } });
         self.lists.lock().unwrap().networks.push(offered);
-        self.docker.remember_network("offered", self.shop).unwrap();
+        self.docker.remember_network(&DockerNetworkId::new("offered"), self.shop).unwrap();
     }
 
     /// Acts as if the daemon had just created `shop` in dockerd.
     fn note_offer_of_shop(&self) {
         // In the future, so that a slow machine does not outlast it.
         self.docker.known().offered_at.insert(self.shop, Instant::now() + Duration::from_secs(3600));
+    }
+
+    fn add_record(&self, id: &str, kind: ContainerKind) {
+        let id = ContainerId::new(id);
+        self.docker.known().containers.add(&id);
+        self.docker.update_record(&id, |record| record.kind = kind);
     }
 
     /// Removes the network that a test has created.
@@ -156,12 +163,12 @@ async fn compose_may_create_a_matching_network_just_as_the_daemon_does() {
         host.note_offer_of_shop();
         assert!(host.refuses_subnet_of_shop(&json!({ "encrypted": "true" })));
         host.create_network("shop", SHOP_SUBNET, &json!({})).unwrap();
-        assert!(host.docker.network_for_container(NEW).is_err());
+        assert!(host.docker.network_for_container(&DockerNetworkId::new(NEW)).is_err());
         host.reconcile();
 
         let deleted = host.lists.lock().unwrap().deleted.clone();
         assert!(matches!(&deleted[..], [path] if path.ends_with(NEW)), "{deleted:?}");
-        assert_eq!(host.docker.network_for_container("offered").unwrap().unwrap().id, host.shop);
+        assert_eq!(host.docker.network_for_container(&DockerNetworkId::new("offered")).unwrap().unwrap().id, host.shop);
     })
     .await;
 }
@@ -216,7 +223,7 @@ async fn containers_start_after_an_older_host_has_pruned_the_placeholder() {
         let pool = host.create_network("shop", AUTOMATIC, &json!({})).unwrap();
         host.start_container(&pool).unwrap();
 
-        host.docker.control.drop_network(&host.docker.own_record(NEW).unwrap().id).unwrap();
+        host.docker.control.drop_network(&host.docker.own_record(&DockerNetworkId::new(NEW)).unwrap().id).unwrap();
 
         assert_eq!(host.start_container(&pool).unwrap().network, host.shop);
     })
@@ -261,7 +268,7 @@ async fn a_refused_network_does_not_take_the_name_that_becomes_free() {
         host.docker.control.drop_network(&host.shop).unwrap();
         host.reconcile();
 
-        assert_ne!(host.docker.own_record(NEW).unwrap().name, "shop");
+        assert_ne!(host.docker.own_record(&DockerNetworkId::new(NEW)).unwrap().name, "shop");
         assert_eq!(host.docker.known().name_conflicts.len(), 1);
         host.start_container(&pool).expect("its own user may try again");
     })
@@ -371,13 +378,19 @@ async fn a_container_is_plain_only_if_dockerd_or_the_store_says_so() {
             json!({ "Id": "task", "Labels": { "com.docker.swarm.service.id": "abc" } }),
         ];
         let ids = ["plain", "allowlist", "backend", "task", "unlisted"];
-        assert_eq!(ids.map(|id| host.docker.is_plain(id, &host.shop)), [true, false, false, false, false]);
+        assert_eq!(
+            ids.map(|id| host.docker.is_plain(&ContainerId::new(id), &host.shop)),
+            [true, false, false, false, false]
+        );
 
-        host.docker.known().plain_containers.insert("stored".to_owned(), ["front".to_owned()].into());
+        host.add_record("stored", ContainerKind::Plain { networks: ["front".to_owned()].into() });
         tokio::runtime::Handle::current().block_on(host.docker.store_labelled());
         host.restart();
 
-        assert_eq!(["stored", "unlisted"].map(|id| host.docker.is_plain(id, &host.shop)), [true, false]);
+        assert_eq!(
+            ["stored", "unlisted"].map(|id| host.docker.is_plain(&ContainerId::new(id), &host.shop)),
+            [true, false]
+        );
     })
     .await;
 }
@@ -403,18 +416,19 @@ async fn a_container_is_not_plain_if_another_of_its_networks_may_give_it_rules()
         let ids = ["side", "bridge", "back", "shop"];
         let listed = |id: &str| json!({ "Id": id, "NetworkSettings": { "Networks": { "front": {}, id: {} } } });
         host.lists.lock().unwrap().containers = ids.map(listed).into();
-        assert_eq!(ids.map(|id| host.docker.is_plain(id, &front)), [false, true, false, false]);
+        assert_eq!(ids.map(|id| host.docker.is_plain(&ContainerId::new(id), &front)), [false, true, false, false]);
 
         for id in ids {
+            host.add_record(id, ContainerKind::Unknown);
             remember(&host, id, json!({}));
         }
-        assert_eq!(ids.map(|id| host.docker.is_plain(id, &front)), [true, true, true, false]);
+        assert_eq!(ids.map(|id| host.docker.is_plain(&ContainerId::new(id), &front)), [true, true, true, false]);
         remember(&host, "back", json!({ "allow": "a.org" }));
-        assert!(!host.docker.is_plain("back", &front));
+        assert!(!host.docker.is_plain(&ContainerId::new("back"), &front));
 
         tokio::runtime::Handle::current().block_on(host.docker.store_labelled());
         host.restart();
-        assert_eq!(ids.map(|id| host.docker.is_plain(id, &front)), [true, true, false, false]);
+        assert_eq!(ids.map(|id| host.docker.is_plain(&ContainerId::new(id), &front)), [true, true, false, false]);
     })
     .await;
 }
@@ -423,7 +437,7 @@ async fn a_container_is_not_plain_if_another_of_its_networks_may_give_it_rules()
 async fn a_labelled_container_counts_for_the_networks_that_it_has_at_join() {
     with_host(|host| {
         let pool = host.create_network("front", AUTOMATIC, &json!({})).unwrap();
-        host.docker.known().labelled = [("app".to_owned(), Some(["back".to_owned()].into()))].into();
+        host.add_record("app", ContainerKind::Labelled { networks: Some(["back".to_owned()].into()) });
 
         for (state, networks, is_expected) in
             [("running", json!({ "back": {} }), false), ("created", json!({ "back": {}, "front": {} }), true)]
@@ -434,8 +448,28 @@ async fn a_labelled_container_counts_for_the_networks_that_it_has_at_join() {
         }
 
         // A dockerd that starts cannot be asked.
-        host.docker.known().containers = None;
-        assert!(host.docker.expects_labels(NEW, "front"));
+        host.docker.known().containers.dockerd = DockerdState::Booting;
+        assert!(host.docker.expects_labels(&DockerNetworkId::new(NEW), "front"));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_inspection_that_ends_after_its_containers_removal_leaves_no_row() {
+    with_host(|host| {
+        let networks = json!({ "Networks": { "shop": { "NetworkID": "", "EndpointID": "" } } });
+        let inspected = json!({
+            "Id": "job", "Name": "/job", "State": { "Running": false }, "Config": {}, "NetworkSettings": networks,
+        });
+        let inspected = serde_json::from_value(inspected).unwrap();
+        let stored_rows = || host.docker.known().containers.to_stored().plain_containers.len();
+        host.add_record("job", ContainerKind::Unknown);
+        host.docker.remember_if_plain(&inspected);
+        assert_eq!(stored_rows(), 1);
+
+        host.docker.known().containers.remove(&ContainerId::new("job"));
+        host.docker.remember_if_plain(&inspected);
+        assert_eq!(stored_rows(), 0);
     })
     .await;
 }

@@ -11,6 +11,7 @@ use vxmesh_controlplane::tables::{
 };
 
 use crate::engine::containers::nullable;
+use crate::engine::docker::ids::DockerNetworkId;
 use crate::engine::docker::ids::SWARM_DRIVER;
 use crate::engine::docker::proxy::{self, BoundNumbers, PUBLISH_LABEL};
 
@@ -18,7 +19,7 @@ use crate::engine::docker::proxy::{self, BoundNumbers, PUBLISH_LABEL};
 #[serde(rename_all = "PascalCase")]
 pub(super) struct SwarmNetwork {
     pub(super) name: String,
-    pub(super) id: String,
+    pub(super) id: DockerNetworkId,
     created: String,
     driver: String,
     internal: bool,

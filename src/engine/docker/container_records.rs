@@ -1,0 +1,161 @@
+//! What the daemon knows of Docker's containers: one record for each, from its creation to its removal.
+//!
+//! A part of it is stored, because a dockerd that is starting runs its containers before it answers any question about
+//! them. Networks are listed as the user has typed them: see [`super::labelled::lists_network`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use vxmesh_controlplane::tables::{Id, SERVICE_LABEL};
+
+use super::ids::ContainerId;
+use crate::daemon::endpoints::engine::labels::StoredLabels;
+use crate::daemon::monitor::problem::ActiveProblem;
+
+#[derive(Debug, Default)]
+pub(super) struct DockerContainers {
+    pub(super) dockerd: DockerdState,
+    records: BTreeMap<ContainerId, ContainerRecord>,
+    /// The networks of the stopped containers that have rules, as dockerd has last listed them. After the daemon's
+    /// start, those of the labelled containers are among them, since both are stored as one list.
+    pub(super) parked_networks: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum DockerdState {
+    /// Its stream of events has ended, or could not be opened.
+    #[default]
+    Away,
+    /// It has been asked for its containers. If it is starting, it answers only after it has started them.
+    Booting,
+    /// It has listed its containers, and reports each change. Only now does every container have a record.
+    Listed,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ContainerRecord {
+    pub(super) kind: ContainerKind,
+    /// The keys of the settings and the service among its labels that are its image's, once the image has been read.
+    pub(super) image_labels: Option<BTreeSet<String>>,
+    /// Whether an earlier daemon has found that its label `vxmesh.service` is not its image's.
+    pub(super) has_own_service_label: bool,
+    /// Whether its state as a backend can change without an event: see [`super::backend_health`].
+    pub(super) is_polled_backend: bool,
+    /// Of its endpoints whose labels do not hold as they are written.
+    pub(super) label_problems: BTreeMap<Id, ActiveProblem>,
+    /// Why it is stopped, if dockerd has given it up although its restart policy asks for it to run.
+    pub(super) restart_problem: Option<ActiveProblem>,
+}
+
+/// Whether a container asks for rules, a rate or a service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum ContainerKind {
+    /// Not by its labels. It is not inspected yet, or not on our networks, or has settings in a `driver-opt`.
+    #[default]
+    Unknown,
+    /// Neither by its labels nor by the options of the `networks` that it had when it was last inspected.
+    Plain { networks: BTreeSet<String> },
+    /// By its labels. `networks` are those of its next start, once they are known.
+    Labelled { networks: Option<BTreeSet<String>> },
+}
+
+impl ContainerKind {
+    /// `None` unless the container is plain.
+    pub(super) fn plain_networks(&self) -> Option<&BTreeSet<String>> {
+        if let ContainerKind::Plain { networks } = self { Some(networks) } else { None }
+    }
+}
+
+impl DockerContainers {
+    /// What the previous daemon has stored.
+    pub(super) fn restore(stored: StoredLabels) -> DockerContainers {
+        let mut records: BTreeMap<ContainerId, ContainerRecord> = BTreeMap::new();
+        for id in stored.own_service_labels {
+            records.entry(ContainerId::new(id)).or_default().has_own_service_label = true;
+        }
+        for (id, networks) in stored.plain_containers {
+            records.entry(ContainerId::new(id)).or_default().kind = ContainerKind::Plain { networks };
+        }
+        for (id, keys) in stored.image_labels {
+            records.entry(ContainerId::new(id)).or_default().image_labels = Some(keys);
+        }
+        DockerContainers { dockerd: DockerdState::Away, records, parked_networks: stored.networks }
+    }
+
+    pub(super) fn to_stored(&self) -> StoredLabels {
+        let mut stored = StoredLabels { networks: self.parked_networks.clone(), ..StoredLabels::default() };
+        for (id, record) in &self.records {
+            match &record.kind {
+                ContainerKind::Plain { networks } => {
+                    _ = stored.plain_containers.insert(id.to_string(), networks.clone())
+                }
+                ContainerKind::Labelled { networks } => stored.networks.extend(networks.iter().flatten().cloned()),
+                ContainerKind::Unknown => {}
+            }
+
+            if let Some(keys) = &record.image_labels {
+                stored.image_labels.insert(id.to_string(), keys.clone());
+            }
+            // After a downgrade, 0.8 needs this list to keep a backend whose image is gone.
+            let inherits_no_service = record.image_labels.as_ref().is_some_and(|keys| !keys.contains(SERVICE_LABEL));
+            if inherits_no_service || record.has_own_service_label {
+                stored.own_service_labels.insert(id.to_string());
+            }
+        }
+        stored
+    }
+
+    /// Takes dockerd's list of all containers, each with what its labels show. All others have been removed.
+    pub(super) fn take_list(&mut self, listed: impl IntoIterator<Item = (ContainerId, ContainerKind)>) {
+        let mut before = std::mem::take(&mut self.records);
+        for (id, kind) in listed {
+            let mut record = before.remove(&id).unwrap_or_default();
+            // The list does not show that a container is plain, so what an inspection has found stays.
+            if kind != ContainerKind::Unknown {
+                record.kind = kind;
+            }
+            self.records.insert(id, record);
+        }
+        self.dockerd = DockerdState::Listed;
+    }
+
+    /// Whether dockerd can be asked about its containers.
+    pub(super) fn are_listed(&self) -> bool {
+        self.dockerd == DockerdState::Listed
+    }
+
+    /// All of dockerd's containers, also stopped ones. `None` until it has listed them.
+    pub(super) fn listed_ids(&self) -> Option<impl Iterator<Item = &ContainerId>> {
+        self.are_listed().then(|| self.records.keys())
+    }
+
+    /// Gives a container a record, unless it has one. Returns whether it is new.
+    pub(super) fn add(&mut self, id: &ContainerId) -> bool {
+        let is_new = !self.records.contains_key(id);
+        self.records.entry(id.clone()).or_default();
+        is_new
+    }
+
+    pub(super) fn remove(&mut self, id: &ContainerId) -> Option<ContainerRecord> {
+        self.records.remove(id)
+    }
+
+    pub(super) fn get(&self, id: &ContainerId) -> Option<&ContainerRecord> {
+        self.records.get(id)
+    }
+
+    pub(super) fn get_mut(&mut self, id: &ContainerId) -> Option<&mut ContainerRecord> {
+        self.records.get_mut(id)
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = &ContainerRecord> {
+        self.records.values()
+    }
+
+    pub(super) fn records_mut(&mut self) -> impl Iterator<Item = &mut ContainerRecord> {
+        self.records.values_mut()
+    }
+
+    pub(super) fn ids_where(&self, is_wanted: impl Fn(&ContainerRecord) -> bool) -> Vec<ContainerId> {
+        self.records.iter().filter(|(_, record)| is_wanted(record)).map(|(id, _)| id.clone()).collect()
+    }
+}
