@@ -49,23 +49,27 @@ impl EngineLabels {
     }
 }
 
-/// Whether a container lacks Docker's bridge only because its Join could not be told from a neighbour's.
+/// How the labels or rules of some container on the same network have affected a container's access to Docker's
+/// bridge. The stored names are frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum BridgeLoss {
+pub enum NeighbourEffect {
     #[default]
+    #[serde(rename = "none")]
     None,
-    /// Some container on the network has settings or rules. This one has the bridge, as it was known to have none.
-    Averted,
-    /// Some container on the network has settings or rules. It may be this one.
-    Suspected,
-    /// It is another one, which this names: "container web" or "service web".
-    To(String),
+    /// This container was known to have none, so it has the bridge.
+    #[serde(rename = "averted")]
+    KeptBridge,
+    /// It has no bridge, since it could not be identified. The labels or rules may turn out to be its own.
+    #[serde(rename = "suspected")]
+    MayHaveLostBridge,
+    /// It has no bridge, and they are another's, which this names: "container web" or "service web".
+    #[serde(rename = "to")]
+    LostBridgeTo(String),
 }
 
-impl BridgeLoss {
+impl NeighbourEffect {
     fn is_none(&self) -> bool {
-        *self == BridgeLoss::None
+        *self == NeighbourEffect::None
     }
 }
 
@@ -114,8 +118,8 @@ pub struct Attachment {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub engine_bridge: bool,
     /// Version 0.8 ignores this field.
-    #[serde(default, skip_serializing_if = "BridgeLoss::is_none")]
-    pub bridge_loss: BridgeLoss,
+    #[serde(default, rename = "bridge_loss", skip_serializing_if = "NeighbourEffect::is_none")]
+    pub neighbour_effect: NeighbourEffect,
     /// Whether the container may reach this host's addresses, because its user has named `host-gateway`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_gateway: bool,

@@ -97,7 +97,7 @@ fn attachment(ifname: &str) -> Attachment {
         guest: None,
         engine: false,
         engine_bridge: false,
-        bridge_loss: Default::default(),
+        neighbour_effect: Default::default(),
         host_gateway: false,
         backend: None,
         resolvers: Vec::new(),

@@ -337,7 +337,7 @@ impl Control {
             resolv_conf,
             engine: false,
             engine_bridge: false,
-            bridge_loss: Default::default(),
+            neighbour_effect: Default::default(),
             host_gateway: false,
             backend: None,
             resolvers: Vec::new(),

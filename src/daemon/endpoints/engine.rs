@@ -21,7 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::{
-    Attachment, BridgeLoss, EngineLabels, GivenSettings, LabelledBackend, NamespaceId, Sandbox,
+    Attachment, EngineLabels, GivenSettings, LabelledBackend, NamespaceId, NeighbourEffect, Sandbox,
 };
 use vxmesh_controlplane::tables::{
     EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceMembership,
@@ -65,7 +65,7 @@ pub struct EngineEndpoint {
     pub allowed: Vec<IpNet>,
     /// Whether the engine's own bridge gets the container's default route, for IPv4 only.
     pub engine_bridge: bool,
-    pub bridge_loss: BridgeLoss,
+    pub neighbour_effect: NeighbourEffect,
     /// The endpoint's own rules.
     pub rules: Vec<RuleSpec>,
     pub rate: Bandwidth,
@@ -283,7 +283,7 @@ impl Control {
             engine: true,
             origin: None,
             engine_bridge: plug.engine_bridge,
-            bridge_loss: plug.bridge_loss.clone(),
+            neighbour_effect: plug.neighbour_effect.clone(),
             host_gateway: false,
             backend: None,
             resolvers: Vec::new(),

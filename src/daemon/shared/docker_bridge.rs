@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::{BridgeLoss, NodeState};
+use vxmesh_controlplane::node::{NeighbourEffect, NodeState};
 use vxmesh_controlplane::tables::{EndpointRecord, Id, Tables, listed};
 use vxmesh_datapath::core::policy::Subject;
 
@@ -53,7 +53,9 @@ pub(in crate::daemon) const REGAIN_BRIDGE: &str = "restart the container, which 
 /// Says which neighbour has cost a local endpoint's container Docker's bridge. A container has lost nothing if another
 /// network has its default route, or if it has got rules of its own since.
 pub(in crate::daemon) fn cause_of_lost_bridge(node: &NodeState, endpoint: &EndpointRecord) -> Option<String> {
-    let BridgeLoss::To(neighbour) = &node.attachments.get(&endpoint.id)?.bridge_loss else { return None };
+    let NeighbourEffect::LostBridgeTo(neighbour) = &node.attachments.get(&endpoint.id)?.neighbour_effect else {
+        return None;
+    };
     let network = &node.tables.network_of(endpoint)?.name;
     let has_lost = endpoint.default_route && !node.tables.has_rules(endpoint);
     has_lost.then(|| format!("{neighbour} on network {network} had rules or a vxmesh label"))

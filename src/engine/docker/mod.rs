@@ -24,6 +24,7 @@
 //! | `adoption` | binds a network that dockerd creates again to the one that the cluster has kept |
 //! | `network_settings` | whether an older network of the same name can stand in for a new one |
 //! | `container_records` | what the daemon knows of Docker's containers |
+//! | `bridge` | decides who gets Docker's bridge |
 //! | `containers` | names, aliases and services of this host's containers |
 //! | `network_order` | tells the resolver the order of a container's networks, and its names on Docker's own |
 //! | `events` | reads dockerd's event stream |
@@ -50,6 +51,7 @@ mod adoption;
 mod allowed_calls;
 pub mod api;
 mod backend_health;
+mod bridge;
 mod call_filter;
 mod container_labels;
 mod container_records;

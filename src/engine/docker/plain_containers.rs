@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::BridgeLoss;
+use vxmesh_controlplane::node::NeighbourEffect;
 use vxmesh_controlplane::tables::{Id, NetworkRecord};
 
 use super::container_records::ContainerKind;
@@ -81,7 +81,7 @@ impl DockerDriver {
         sandbox: &Path,
         network: &NetworkRecord,
     ) -> Result<(), Error> {
-        if !self.control.has_just_averted_bridge_loss(sandbox) {
+        if !self.control.has_just_kept_bridge(sandbox) {
             return Ok(());
         }
 
@@ -156,7 +156,7 @@ impl DockerDriver {
 
         let control = self.control.clone();
         if let Err(e) =
-            blocking(move || control.set_bridge_loss(&endpoint, BridgeLoss::To(neighbour))).await
+            blocking(move || control.set_neighbour_effect(&endpoint, NeighbourEffect::LostBridgeTo(neighbour))).await
         {
             tracing::warn!("cannot record why container {:.12} is not on Docker's bridge: {e}", container.id);
         }

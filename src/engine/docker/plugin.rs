@@ -13,11 +13,12 @@ use axum::http::Uri;
 use axum::response::Response;
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use vxmesh_controlplane::node::BridgeLoss;
+use vxmesh_controlplane::node::NeighbourEffect;
 use vxmesh_controlplane::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal};
 use vxmesh_datapath::core::limits::abridge::abridge;
 use vxmesh_datapath::wire::mac::Mac;
 
+use super::bridge::{BridgeDecision, JoinFacts};
 use super::ids::DockerNetworkId;
 use super::messages::{self, read};
 use super::paths::root_of_dockerd;
@@ -39,24 +40,6 @@ const MAX_UNJOINED_ENDPOINTS: usize = 4096;
 const DOCKER_BRIDGE: &str = "docker0";
 
 type DriverHandlerState = State<(Arc<DockerDriver>, DriverScope)>;
-
-/// What Join expects of its container's rules, rate and service, although dockerd describes the container only later.
-///
-/// A container with rules or a rate gets no interface on Docker's own bridge, by which it could bypass them. Nor does a
-/// backend, whose replies to the clients of a published port would leave there.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ExpectedRules {
-    /// It has none.
-    None,
-    /// Some container on the network has labels or rules, but this one is known to be plain.
-    OnlyOfNeighbours,
-    /// Some container on the network has labels or rules, and it may be this one.
-    OfAnyNeighbour,
-    /// It has some, and its labels can add none.
-    Known,
-    /// It has some, or a rule selects by label, and its labels may add more.
-    KnownAndFromLabels,
-}
 
 pub(super) fn router(docker: Arc<DockerDriver>, scope: DriverScope) -> Router {
     Router::new().fallback(call).layer(DefaultBodyLimit::max(replies::MAX_PLUGIN_CALL_SIZE)).with_state((docker, scope))
@@ -188,12 +171,6 @@ impl DockerDriver {
         Some(self.control.read_node(|node, _| node.tables.derived_mac(&network, addresses, &id, &unjoined)))
     }
 
-    /// Whether Docker's own bridge can provide egress and published ports. Never in a swarm: replies to a service's
-    /// clients would leave through that bridge.
-    fn has_bridge(&self, scope: DriverScope) -> bool {
-        scope == DriverScope::Host && self.control.has_interface(DOCKER_BRIDGE)
-    }
-
     /// dockerd calls this for the endpoint that gets the container's default route.
     fn open_gateway(&self, endpoint: &messages::DriverEndpointRequest) -> Result<(), Error> {
         let id = ids::endpoint(&endpoint.id);
@@ -255,21 +232,11 @@ impl DockerDriver {
         let interface = self.take_created_interface(&endpoint.id)?;
         let sandbox = self.sandbox(&endpoint.sandbox_key);
 
-        let expected = self.expected_rules(scope, &endpoint.network, &network, &interface, &sandbox);
-        let has_rules = matches!(expected, ExpectedRules::Known | ExpectedRules::KnownAndFromLabels);
-        if has_rules {
+        let facts = self.join_facts(scope, &endpoint.network, &network, &interface, &sandbox)?;
+        let bridge = facts.decide_bridge();
+        if bridge == BridgeDecision::WithheldForRules {
             self.refuse_if_taken_for_plain(&sandbox, &network)?;
         }
-
-        // A network from another host can have the subnet of this host's bridge.
-        let is_bridge_usable =
-            !has_rules && self.has_bridge(scope) && !self.control.overlaps_bridge(&network, GATEWAY_BRIDGE)?;
-        let bridge_loss = match expected {
-            _ if !is_bridge_usable || network.internal => BridgeLoss::None,
-            ExpectedRules::OnlyOfNeighbours => BridgeLoss::Averted,
-            ExpectedRules::OfAnyNeighbour => BridgeLoss::Suspected,
-            _ => BridgeLoss::None,
-        };
 
         let addresses = interface.addresses();
         if scope == DriverScope::Swarm {
@@ -284,38 +251,47 @@ impl DockerDriver {
             mac: interface.mac(),
             addresses,
             allowed: interface.allowed.clone(),
-            engine_bridge: is_bridge_usable && expected != ExpectedRules::OfAnyNeighbour,
-            bridge_loss,
+            engine_bridge: bridge.is_given(),
+            // An internal network has no gateway, so Docker adds no bridge for it in any case.
+            neighbour_effect: if network.internal { NeighbourEffect::None } else { bridge.neighbour_effect() },
             rules: interface.settings.rules,
             rate: interface.settings.rate,
-            awaits_labels: matches!(expected, ExpectedRules::OfAnyNeighbour | ExpectedRules::KnownAndFromLabels),
+            awaits_labels: facts.must_await_labels(),
         })
     }
 
-    /// `docker_id` is Docker's id of `network`. Blocks.
-    fn expected_rules(
+    /// Finds out what Join can know about its container. Asking dockerd takes time, so a fact that cannot change the
+    /// outcome is not looked up. Blocks.
+    fn join_facts(
         self: &Arc<DockerDriver>,
         scope: DriverScope,
         docker_id: &DockerNetworkId,
         network: &NetworkRecord,
         interface: &messages::DriverEndpointInterface,
         sandbox: &Path,
-    ) -> ExpectedRules {
-        if self.control.has_label_rules() {
-            return ExpectedRules::KnownAndFromLabels;
+    ) -> Result<JoinFacts, Error> {
+        let mut facts = JoinFacts {
+            is_swarm_network: scope == DriverScope::Swarm,
+            host_lacks_docker0: !self.control.has_interface(DOCKER_BRIDGE),
+            some_rule_selects_by_label: self.control.has_label_rules(),
+            network_has_rules: self.control.network_has_rules(&network.id),
+            container_has_settings: !interface.settings.is_empty() || self.control.must_avoid_engine_bridge(sandbox),
+            ..JoinFacts::default()
+        };
+        if facts.some_rule_selects_by_label {
+            return Ok(facts);
         }
 
-        let has_rules = !interface.settings.is_empty()
-            || self.control.network_has_rules(&network.id)
-            || self.control.must_avoid_engine_bridge(sandbox);
-        let is_known_to_be_plain = || scope == DriverScope::Host && self.is_plain_sandbox(sandbox, &network.id);
-        match (has_rules, self.any_container_may_have_rules(scope, docker_id, network)) {
-            (true, true) => ExpectedRules::KnownAndFromLabels,
-            (true, false) => ExpectedRules::Known,
-            (false, false) => ExpectedRules::None,
-            (false, true) if is_known_to_be_plain() => ExpectedRules::OnlyOfNeighbours,
-            (false, true) => ExpectedRules::OfAnyNeighbour,
+        facts.some_neighbour_has_settings = self.control.awaits_description(&network.id)
+            || self.expects_labels(docker_id, &network.name)
+            || self.expects_parked_rules(docker_id, &network.name, facts.has_bridge());
+        if facts.has_rules() || facts.is_swarm_network {
+            return Ok(facts);
         }
+
+        facts.is_identified_as_plain = facts.some_neighbour_has_settings && self.is_plain_sandbox(sandbox, &network.id);
+        facts.overlaps_bridge = facts.has_bridge() && self.control.overlaps_bridge(network, GATEWAY_BRIDGE)?;
+        Ok(facts)
     }
 
     fn network_to_join(&self, scope: DriverScope, docker_id: &DockerNetworkId) -> Result<NetworkRecord, Error> {
@@ -337,18 +313,6 @@ impl DockerDriver {
                  again"
             )))
         })
-    }
-
-    /// Whether some container that can join a network would get rules, a rate or a service, once dockerd describes it.
-    fn any_container_may_have_rules(
-        self: &Arc<DockerDriver>,
-        scope: DriverScope,
-        docker_id: &DockerNetworkId,
-        network: &NetworkRecord,
-    ) -> bool {
-        self.control.awaits_description(&network.id)
-            || self.expects_labels(docker_id, &network.name)
-            || self.expects_parked_rules(docker_id, &network.name, self.has_bridge(scope))
     }
 
     /// Records the interface, on a new thread, once dockerd has moved it into the container. `markers` are kept until

@@ -268,7 +268,7 @@ pub(super) fn attachment(random: [u8; 32]) -> Attachment {
         guest: None,
         engine: false,
         engine_bridge: false,
-        bridge_loss: Default::default(),
+        neighbour_effect: Default::default(),
         host_gateway: false,
         backend: None,
         resolvers: Vec::new(),

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use vxmesh_controlplane::node::{BridgeLoss, Sandbox};
+use vxmesh_controlplane::node::{NeighbourEffect, Sandbox};
 use vxmesh_controlplane::tables::{EndpointRecord, Id, NetworkRecord};
 
 use crate::daemon::Control;
@@ -18,27 +18,31 @@ impl Control {
         node.has_parked_rules(engine_id) || endpoints.any(|endpoint| node.tables.has_rules(endpoint))
     }
 
-    /// Whether a container that its engine has not described yet has an endpoint in the state [`BridgeLoss::Averted`].
+    /// Whether a container that its engine has not described yet has an endpoint with [`NeighbourEffect::KeptBridge`].
     /// `path` is that of its namespace.
-    pub(crate) fn has_just_averted_bridge_loss(&self, path: &Path) -> bool {
+    pub(crate) fn has_just_kept_bridge(&self, path: &Path) -> bool {
         let node = &self.lock().node;
         let sandbox = Sandbox::Netns(path.to_string_lossy().into_owned());
         node.attachments.iter().any(|(id, attachment)| {
             let is_undescribed = || node.tables.get_endpoint(id).is_some_and(|endpoint| endpoint.container.is_none());
-            attachment.sandbox == sandbox && attachment.bridge_loss == BridgeLoss::Averted && is_undescribed()
+            attachment.sandbox == sandbox
+                && attachment.neighbour_effect == NeighbourEffect::KeptBridge
+                && is_undescribed()
         })
     }
 
-    /// The network of a local endpoint in the state [`BridgeLoss::Suspected`].
+    /// The network of a local endpoint in the state [`NeighbourEffect::MayHaveLostBridge`].
     pub(crate) fn network_with_suspected_loss(&self, id: &Id) -> Option<NetworkRecord> {
         let node = &self.lock().node;
-        node.attachments.get(id).filter(|attachment| attachment.bridge_loss == BridgeLoss::Suspected)?;
+        node.attachments
+            .get(id)
+            .filter(|attachment| attachment.neighbour_effect == NeighbourEffect::MayHaveLostBridge)?;
         node.tables.network_of(node.tables.get_endpoint(id)?).cloned()
     }
 
-    pub(crate) fn set_bridge_loss(&self, id: &Id, loss: BridgeLoss) -> Result<(), Error> {
+    pub(crate) fn set_neighbour_effect(&self, id: &Id, effect: NeighbourEffect) -> Result<(), Error> {
         self.change(|state| {
-            state.node.change_attachment(id, |attachment| attachment.bridge_loss = loss);
+            state.node.change_attachment(id, |attachment| attachment.neighbour_effect = effect);
             Ok(())
         })
     }

@@ -127,7 +127,7 @@ impl Cluster {
             engine: true,
             origin: None,
             engine_bridge: false,
-            bridge_loss: Default::default(),
+            neighbour_effect: Default::default(),
             host_gateway: false,
             backend: None,
             resolvers: Vec::new(),
