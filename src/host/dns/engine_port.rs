@@ -92,16 +92,24 @@ impl EngineRedirect {
     }
 }
 
-/// Replaces the rules of an earlier daemon. Call this on a thread in the sandbox's namespace.
-pub(super) fn install(ports: ResolverPorts, closed: bool) -> Result<(), Error> {
+/// Replaces the rules of an earlier daemon, unless they are right. They can be only if `ports` are inherited from it.
+/// Call this on a thread in the sandbox's namespace.
+pub(super) fn install(ports: ResolverPorts, are_inherited: bool, closed: bool) -> Result<(), Error> {
     if let Some(nftables) = Nftables::in_use() {
         return nftables.dnat_to(ports, closed);
     }
     if closed && install_by_nftables(ports).is_ok() {
         return Ok(());
     }
-    iptables::check_engine()?;
-    let had_rules = iptables::dnat_to(ports)?;
+
+    // Each call of iptables is a process, and after a restart all later sandboxes wait for it. A new container's rules
+    // are not listed first, because its first queries would get past us meanwhile.
+    let had_rules = if are_inherited && iptables::has_dnat_to(ports)? {
+        true
+    } else {
+        iptables::check_engine()?;
+        iptables::dnat_to(ports)?
+    };
     match closed {
         true => iptables::close_others(Some(ports)),
         // This fails without a filter table, in which no earlier daemon can have left anything.

@@ -65,8 +65,10 @@ impl EngineDnsSockets {
     /// Takes the previous daemon's sockets, or else opens new ones, and closes the engine's port if `closed`. Call this
     /// on a thread in the sandbox's namespace.
     pub(super) fn open(runtime: &Handle, stored: StoredSockets<'_>, closed: bool) -> Result<EngineDnsSockets, Error> {
-        let sockets = EngineDnsSockets::bind(runtime, stored.claim_pair(DnsFd::EngineUdp, DnsFd::EngineTcp), closed)?;
-        engine_port::install(sockets.ports, closed)?;
+        let inherited = stored.claim_pair(DnsFd::EngineUdp, DnsFd::EngineTcp);
+        let are_inherited = inherited.is_some();
+        let sockets = EngineDnsSockets::bind(runtime, inherited, closed)?;
+        engine_port::install(sockets.ports, are_inherited, closed)?;
         Ok(sockets)
     }
 

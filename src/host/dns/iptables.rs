@@ -25,6 +25,12 @@ pub(super) fn dnat_to(ports: [u16; 2]) -> Result<bool, Error> {
     Ok(!old.is_empty())
 }
 
+/// Whether the sandbox has exactly the rules that [`dnat_to`] would leave.
+pub(super) fn has_dnat_to(ports: [u16; 2]) -> Result<bool, Error> {
+    let listed = iptables::dns_rules(IptablesListing::NatOutput)?;
+    Ok(are_same(&listed, &rules_for(DnsRuleKind::Dnat, ports)))
+}
+
 /// Leaves the queries to the engine.
 pub(super) fn withdraw() -> Result<(), Error> {
     delete(&iptables::dns_rules(IptablesListing::NatOutput)?)
@@ -34,7 +40,11 @@ pub(super) fn withdraw() -> Result<(), Error> {
 pub(super) fn close_others(ports: Option<[u16; 2]>) -> Result<(), Error> {
     let old = iptables::dns_rules(IptablesListing::FilterInput)?;
     if let Some(ports) = ports {
-        insert(&rules_for(DnsRuleKind::CloseOthers, ports))?;
+        let rules = rules_for(DnsRuleKind::CloseOthers, ports);
+        if are_same(&old, &rules) {
+            return Ok(());
+        }
+        insert(&rules)?;
     }
     delete(&old)
 }
@@ -49,6 +59,10 @@ pub(super) fn check_engine() -> Result<(), Error> {
 
 fn rules_for(kind: DnsRuleKind, [udp, tcp]: [u16; 2]) -> [DnsRule; 2] {
     [DnsRule { kind, is_udp: true, port: udp }, DnsRule { kind, is_udp: false, port: tcp }]
+}
+
+fn are_same(listed: &[DnsRule], wanted: &[DnsRule; 2]) -> bool {
+    listed.len() == wanted.len() && wanted.iter().all(|rule| listed.contains(rule))
 }
 
 fn insert(rules: &[DnsRule]) -> Result<(), Error> {
