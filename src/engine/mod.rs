@@ -23,22 +23,44 @@ pub mod wireshark;
 
 use std::sync::Arc;
 
+use self::docker::DockerPlugin;
 use crate::daemon::Control;
+use crate::daemon::lifecycle::Engines;
 use crate::host::Error;
 use crate::host::process::context_process;
 
-/// Starts the check of Podman's labels, and the Docker plug-in if it is configured. Call this inside the tokio runtime.
-pub fn start(control: &Arc<Control>) -> Result<(), Error> {
-    tokio::spawn(podman_watch::run(control.clone()));
-    if let Some(socket) = control.docker() {
-        return docker::start(control.clone(), socket.clone());
+/// The check of Podman's labels, and the Docker plug-in if it is configured.
+#[derive(Default)]
+pub(crate) struct EngineServices {
+    docker: Option<DockerPlugin>,
+}
+
+impl Engines for EngineServices {
+    fn prepare(&mut self, control: &Arc<Control>) -> Result<(), Error> {
+        self.docker = control.docker().map(|socket| DockerPlugin::prepare(control.clone(), socket)).transpose()?;
+        Ok(())
     }
 
-    // As after `vxmesh uninstall docker`.
-    if let Err(e) = context_process::dismiss(control.data_dir()) {
-        tracing::warn!(
-            "cannot stop `vxmesh hold --listener`, which served the Docker context for a previous daemon: {e}"
-        );
+    fn start(&mut self, control: &Arc<Control>) -> Result<(), Error> {
+        tokio::spawn(podman_watch::run(control.clone()));
+        if let Some(docker) = &self.docker {
+            docker.start();
+            return Ok(());
+        }
+
+        // As after `vxmesh uninstall docker`.
+        if let Err(e) = context_process::dismiss(control.data_dir()) {
+            tracing::warn!(
+                "cannot stop `vxmesh hold --listener`, which served the Docker context for a previous daemon: {e}"
+            );
+        }
+        Ok(())
     }
-    Ok(())
+}
+
+/// Starts the check of Podman's labels, and the Docker plug-in if it is configured. Call this inside the tokio runtime.
+pub fn start(control: &Arc<Control>) -> Result<(), Error> {
+    let mut services = EngineServices::default();
+    services.prepare(control)?;
+    services.start(control)
 }

@@ -92,8 +92,7 @@ fn run_until_stopped(settings: DaemonSettings, sources: ConfigSources, level: Lo
     // `status` tells when this file differs from the settings in force. SIGHUP reloads the settings.
     let watched_file = sources.watched_file(settings, &options);
     let on_sighup = Arc::new(move || sources.reload().inspect(|new| level.set(new.log_level.name())));
-    // `engine::start` starts the integration with Docker and Podman.
-    lifecycle::run_reloadable(options, on_sighup, watched_file, engine::start)
+    lifecycle::run_reloadable(options, on_sighup, watched_file, &mut engine::EngineServices::default())
 }
 
 /// Reports the error that ends the daemon, in the log's format and to systemd. The result is not printed again.

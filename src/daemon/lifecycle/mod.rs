@@ -54,11 +54,28 @@ const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the shutdown waits for upstream resolvers. New queries wait for the next daemon meanwhile.
 const DNS_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// The services for container engines such as Docker, which start in two steps.
+pub trait Engines {
+    /// Is called before the restore. May read from the engines, but must neither change anything nor wait.
+    fn prepare(&mut self, _control: &Arc<Control>) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Is called after the restore, once the API is served.
+    fn start(&mut self, control: &Arc<Control>) -> Result<(), Error>;
+}
+
+impl Engines for fn(&Arc<Control>) -> Result<(), Error> {
+    fn start(&mut self, control: &Arc<Control>) -> Result<(), Error> {
+        self(control)
+    }
+}
+
 /// Runs the daemon until SIGTERM or SIGINT. Endpoints and their interfaces stay, and the next start
 /// restores them. `engines` starts the services for container engines.
-pub fn run(options: DaemonOptions, engines: fn(&Arc<Control>) -> Result<(), Error>) -> Result<(), Error> {
+pub fn run(options: DaemonOptions, mut engines: fn(&Arc<Control>) -> Result<(), Error>) -> Result<(), Error> {
     let same = options.clone();
-    run_reloadable(options, Arc::new(move || Ok(same.clone())), None, engines)
+    run_reloadable(options, Arc::new(move || Ok(same.clone())), None, &mut engines)
 }
 
 /// Runs the daemon until SIGTERM or SIGINT: prepares the process, drops root if `--user` says so, and starts the
@@ -70,7 +87,7 @@ pub fn run_reloadable(
     options: DaemonOptions,
     load: LoadOptions,
     file: Option<ConfigFile>,
-    engines: fn(&Arc<Control>) -> Result<(), Error>,
+    engines: &mut dyn Engines,
 ) -> Result<(), Error> {
     abort_on_panic();
     tune_process();
@@ -147,7 +164,7 @@ async fn run_until_signal(
     previous: Option<PreviousHolder>,
     load: LoadOptions,
     file: Option<ConfigFile>,
-    engines: fn(&Arc<Control>) -> Result<(), Error>,
+    engines: &mut dyn Engines,
 ) -> Result<(), Error> {
     // Install the handlers first, so that a signal during startup still leads to a clean shutdown.
     let mut terminate = signal(SignalKind::terminate()).map_err(failed("cannot handle SIGTERM"))?;
@@ -163,6 +180,8 @@ async fn run_until_signal(
     let sockets = bind_gossip_sockets(&control)?;
 
     start_own_holder(&control)?;
+    // DNS queries have waited during the restart, and their answers depend on dockerd's names.
+    engines.prepare(&control)?;
     let resumed = start_dns_and_forwarding(&control).await?;
     // With many containers, the rest of the restore takes so long that peers would declare a silent host dead.
     let gossip_driver = start_gossip(&control, sockets)?;
@@ -174,7 +193,7 @@ async fn run_until_signal(
     // cloned VM would.
     control.identity_decided().await;
     let (stop_server, server) = spawn_api_server(socket, &control);
-    if let Err(e) = engines(&control) {
+    if let Err(e) = engines.start(&control) {
         // End the periodic jobs, as a shutdown does.
         let _ = tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, control.supervisor.stop()).await;
         return Err(e);

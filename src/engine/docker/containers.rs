@@ -7,7 +7,7 @@ use std::time::Duration;
 use hyper::Method;
 use hyper::body::Bytes;
 use nix::sys::signal::Signal;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use vxmesh_controlplane::node::LabelledBackend;
 use vxmesh_controlplane::tables::Id;
@@ -42,35 +42,55 @@ const DOCKER_EVENTS_PATH: &str =
     "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%2C%22service%22%5D%7D";
 
 /// Follows dockerd's events until the runtime shuts down. After an interruption, dockerd's lists show the missed
-/// changes.
-pub(super) async fn run(docker: Arc<DockerDriver>) {
+/// changes. Until `is_restored`, it only reads names for the resolver.
+pub(super) async fn run(docker: Arc<DockerDriver>, mut is_restored: watch::Receiver<bool>) {
     let mut job = docker.control.supervisor.runner(EVENTS_JOB);
     loop {
-        job.run(async { docker.follow_events().await.or_else(DockerApiError::unless_away) }).await;
+        job.run(async { docker.follow_events(&mut is_restored).await.or_else(DockerApiError::unless_away) }).await;
         docker.control.engine_names().clear();
         job.pause().await;
     }
 }
 
 impl DockerDriver {
-    async fn follow_events(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
+    async fn follow_events(
+        self: &Arc<DockerDriver>,
+        is_restored: &mut watch::Receiver<bool>,
+    ) -> Result<(), DockerApiError> {
         // Subscribe before listing, so that a container that starts meanwhile appears in one of the two.
         let events = DockerEvents::new(self.api.open(Method::GET, DOCKER_EVENTS_PATH, "", Bytes::new()).await?);
+        self.control.engine_names().note_answer();
+        let running = self.running_containers().await?;
+        self.control.engine_names().note_answer();
+
+        let (sender, queue) = mpsc::channel(MAX_QUEUED_EVENTS);
+        let follow = async {
+            if self.control.engine_names().lacks_first_list() {
+                self.read_first_names(&running).await;
+            }
+            // What follows changes endpoints and rules, which the restore must find as they were stored.
+            if is_restored.wait_for(|is_restored| *is_restored).await.is_ok() {
+                self.take_list(running).await;
+                self.take_events(queue).await;
+            }
+        };
+        tokio::join!(self.read_ahead(events, sender), follow);
+        Ok(())
+    }
+
+    /// Describes the `running` containers, and wakes the tasks that have missed events too.
+    async fn take_list(self: &Arc<DockerDriver>, running: Vec<ContainerListItem>) {
         for record in self.known().containers.records_mut() {
             record.is_polled_backend = false;
         }
-        for ContainerListItem { id } in self.running_containers().await? {
-            self.follow_container(&id).await;
+        for container in running {
+            self.follow_container(&container.id).await;
         }
         self.control.engine_names().finish_list();
 
         self.changed.notify_one();
         self.host_ports_changed.notify_one();
         self.reconnected.notify_one();
-
-        let (sender, queue) = mpsc::channel(MAX_QUEUED_EVENTS);
-        tokio::join!(self.read_ahead(events, sender), self.take_events(queue));
-        Ok(())
     }
 
     /// Queues the events, and drops the names of a container that has left at once. An inspection can hold up the queue
@@ -122,7 +142,7 @@ impl DockerDriver {
 
     /// Describes all running containers.
     pub(super) async fn sync_containers(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
-        for ContainerListItem { id } in self.running_containers().await? {
+        for ContainerListItem { id, .. } in self.running_containers().await? {
             self.sync_container(&id).await;
         }
         Ok(())
@@ -313,6 +333,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::engine::docker::testing::{add_network, driver_with_dockerd};
     use crate::host::dns::{EngineContainer, JoinedNetwork};
 
     #[tokio::test]
@@ -326,11 +347,7 @@ mod tests {
             }
         });
         let dir = tempfile::tempdir().unwrap();
-        let socket = dir.path().join("docker.sock");
-        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
-        tokio::spawn(crate::host::http::unix::serve(listener, dockerd, 1024, std::future::pending()));
-        let (control, _events) = crate::daemon::tests::control(dir.path());
-        let docker = Arc::new(DockerDriver::new(control, &socket).unwrap());
+        let docker = driver_with_dockerd(dir.path(), dockerd);
 
         let names = docker.control.engine_names();
         let (id, name) = ("app".to_owned(), "app".to_owned());
@@ -339,11 +356,42 @@ mod tests {
         names.describe(EngineContainer { id, name, service: None, networks: vec![bridge] });
 
         // The stream has ended, so `follow_events` returns as soon as the inspection has timed out.
+        let (_sender, mut is_restored) = watch::channel(true);
         tokio::select! {
             biased;
-            _ = docker.follow_events() => panic!("the names stayed for as long as the inspection took"),
-            () = names.wait_until_forgotten("app") => {}
+            _ = docker.follow_events(&mut is_restored) => panic!("the names stayed for as long as the inspection took"),
+            () = names.wait_until_described("app", false) => {}
         }
+    }
+
+    #[tokio::test]
+    async fn names_are_read_before_the_restore_is_done_although_one_container_is_locked() {
+        let networks = |id: &str| {
+            let joined = |network: &str| json!({ "NetworkID": network, "EndpointID": format!("{id} {network}") });
+            json!({ "Networks": { "cloud": joined("cloud"), "proxy": joined("proxy") } })
+        };
+        let dockerd = Router::new().fallback(async move |uri: Uri| match uri.path() {
+            path if path.ends_with("/containers/json") => {
+                json!(["locked", "app"].map(|id| json!({ "Id": id, "NetworkSettings": networks(id) }))).to_string()
+            }
+            path if path.ends_with("/locked/json") => std::future::pending().await,
+            path if path.ends_with("/app/json") => json!({
+                "Id": "app", "Name": "/app", "State": { "Running": true }, "Config": {},
+                "NetworkSettings": networks("app"),
+            })
+            .to_string(),
+            _ => "[]".to_owned(),
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let docker = driver_with_dockerd(dir.path(), dockerd);
+        add_network(&docker, "proxy");
+
+        let (_sender, mut is_restored) = watch::channel(false);
+        tokio::select! {
+            _ = docker.follow_events(&mut is_restored) => panic!("it has not waited for the restore"),
+            () = docker.control.engine_names().wait_until_described("app", true) => {}
+        }
+        assert!(docker.control.stored_labels().unwrap().plain_containers.is_empty());
     }
 
     #[test]

@@ -29,6 +29,8 @@ pub(super) const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerListItem {
     pub(super) id: ContainerId,
+    #[serde(default, deserialize_with = "nullable")]
+    network_settings: ContainerNetworkSettings,
 }
 
 #[derive(Deserialize)]
@@ -178,6 +180,12 @@ impl DockerDriver {
             self.known().containers.remove(id);
         }
         inspected
+    }
+}
+
+impl ContainerListItem {
+    pub(super) fn networks(&self) -> impl Iterator<Item = &DockerNetworkId> {
+        self.network_settings.networks.values().map(|joined| &joined.network)
     }
 }
 

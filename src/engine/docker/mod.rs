@@ -27,6 +27,7 @@
 //! | `bridge` | decides who gets Docker's bridge |
 //! | `containers` | names, aliases and services of this host's containers |
 //! | `network_order` | tells the resolver the order of a container's networks, and its names on Docker's own |
+//! | `first_names` | reads those at the daemon's start, beside the restore |
 //! | `events` | reads dockerd's event stream |
 //! | `backend_health` | a container's state as a backend |
 //! | `creations` | follows the creations and removals of containers |
@@ -60,6 +61,7 @@ pub(crate) mod context;
 mod context_socket;
 mod creations;
 mod events;
+mod first_names;
 pub(crate) mod helper;
 mod host_ports;
 mod ids;
@@ -88,11 +90,15 @@ mod standalone;
 mod state;
 mod swarm;
 mod swarm_role;
+#[cfg(test)]
+mod testing;
 mod unplugged;
 pub(crate) mod user_chain;
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
+
+use tokio::sync::watch;
 
 use self::state::DockerDriver;
 #[cfg(test)]
@@ -100,16 +106,30 @@ pub(super) use self::swarm::tests::cluster as swarm_testing;
 use crate::daemon::Control;
 use crate::host::Error;
 
-/// Binds the plug-in's sockets, and spawns the background tasks. Call this inside the tokio runtime.
-pub(super) fn start(control: Arc<Control>, socket: PathBuf) -> Result<(), Error> {
-    let docker = Arc::new(DockerDriver::new(control, &socket)?);
-    sockets::serve(&docker);
-    start_jobs(docker);
-    Ok(())
+/// The plug-in, which starts in two steps. Call its methods inside the tokio runtime.
+pub(super) struct DockerPlugin {
+    driver: Arc<DockerDriver>,
+    is_restored: watch::Sender<bool>,
+}
+
+impl DockerPlugin {
+    /// Begins to read the containers' names from the dockerd at `socket`, and changes nothing yet.
+    pub(super) fn prepare(control: Arc<Control>, socket: &Path) -> Result<DockerPlugin, Error> {
+        let driver = Arc::new(DockerDriver::new(control, socket)?);
+        let is_restored = watch::Sender::new(false);
+        tokio::spawn(containers::run(driver.clone(), is_restored.subscribe()));
+        Ok(DockerPlugin { driver, is_restored })
+    }
+
+    /// Binds the plug-in's sockets, and spawns the other background tasks. Call this after the restore.
+    pub(super) fn start(&self) {
+        sockets::serve(&self.driver);
+        self.is_restored.send_replace(true);
+        start_jobs(self.driver.clone());
+    }
 }
 
 fn start_jobs(docker: Arc<DockerDriver>) {
-    tokio::spawn(containers::run(docker.clone()));
     tokio::spawn(creations::run(docker.clone()));
     tokio::spawn(standalone::run(docker.clone()));
     tokio::spawn(problems::run(docker.clone()));
@@ -129,7 +149,8 @@ mod tests {
     async fn each_job_that_fails_or_hangs_is_a_problem() {
         let dir = tempfile::tempdir().unwrap();
         let (control, _events) = crate::daemon::tests::control(dir.path());
-        start_jobs(Arc::new(DockerDriver::new(control.clone(), &dir.path().join("docker.sock")).unwrap()));
+        let plugin = DockerPlugin::prepare(control.clone(), &dir.path().join("docker.sock")).unwrap();
+        start_jobs(plugin.driver.clone());
         tokio::task::yield_now().await;
         for (fault, count) in [(JobFault::Fails, 7), (JobFault::Hangs, 5)] {
             let jobs = control.supervisor.watched_for(fault);

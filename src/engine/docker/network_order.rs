@@ -1,7 +1,6 @@
 //! Tells our resolver a container's networks in the order of Docker's resolver, and its names on Docker's own networks.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -29,15 +28,19 @@ impl DockerDriver {
     /// Describes a container to our resolver. Call this only in the order of dockerd's events: a description that
     /// overtook the container's exit would keep its names for ever.
     pub(super) async fn describe_to_resolver(&self, container: &ContainerInspect) {
+        self.learn_internal_networks(container).await;
+        self.describe_in_known_order(container);
+    }
+
+    /// As [`DockerDriver::describe_to_resolver`], but asks dockerd nothing. A network that it has not listed counts as
+    /// not internal. Docker's resolver may then get a name too many, but one that it has.
+    pub(super) fn describe_in_known_order(&self, container: &ContainerInspect) {
         // A container that has exited, or waits for its restart, lists its networks without endpoints.
         let mut joined: Vec<_> = container.network_settings.networks.iter().collect();
         joined.retain(|(_, settings)| container.state.running && !settings.endpoint.is_empty());
 
-        let our_count = joined.iter().filter(|(_, settings)| self.find_network(&settings.network).is_some()).count();
-        if 0 < our_count && our_count < joined.len() {
-            let internal = self.internal_networks_of(container).await;
-            joined.order_by_key(|&(name, settings)| rank(name, settings, internal.contains(&settings.network)));
-        }
+        let is_internal = |network| self.known().is_internal.get(network) == Some(&true);
+        joined.order_by_key(|&(name, settings)| rank(name, settings, is_internal(&settings.network)));
 
         let mut networks = Vec::new();
         for (name, settings) in joined {
@@ -58,19 +61,18 @@ impl DockerDriver {
         self.control.engine_names().describe(EngineContainer { id: container.id.to_string(), name, service, networks });
     }
 
-    /// A container's internal networks. One that dockerd does not list in time counts as not internal.
-    /// Docker's resolver may then get a name too many, but one that it has.
-    async fn internal_networks_of(&self, container: &ContainerInspect) -> BTreeSet<DockerNetworkId> {
-        let are_all_known = container.networks().all(|id| self.known().is_internal.contains_key(id));
-        if !are_all_known {
-            match self.api.with_timeout(NETWORK_LIST_TIMEOUT).get::<Vec<ListedNetwork>>("/networks").await {
-                Ok(listed) => self.known().is_internal = listed.into_iter().map(|it| (it.id, it.internal)).into_map(),
-                Err(e) => tracing::debug!("cannot list Docker's networks: {e}"),
-            }
+    /// Finds out which of a container's networks are internal, if it runs both on ours and on Docker's own.
+    pub(super) async fn learn_internal_networks(&self, container: &ContainerInspect) {
+        let our_count = container.networks().filter(|id| self.find_network(id).is_some()).count();
+        let is_on_both = container.state.running && 0 < our_count && our_count < container.networks().count();
+        if !is_on_both || container.networks().all(|id| self.known().is_internal.contains_key(id)) {
+            return;
         }
 
-        let known = self.known();
-        container.networks().filter(|id| known.is_internal.get(*id) == Some(&true)).cloned().into_set()
+        match self.api.with_timeout(NETWORK_LIST_TIMEOUT).get::<Vec<ListedNetwork>>("/networks").await {
+            Ok(listed) => self.known().is_internal = listed.into_iter().map(|it| (it.id, it.internal)).into_map(),
+            Err(e) => tracing::debug!("cannot list Docker's networks: {e}"),
+        }
     }
 }
 

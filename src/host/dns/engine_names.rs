@@ -16,7 +16,7 @@ use vxmesh_controlplane::dns::{DnsZone, name_in_address_query};
 use vxmesh_controlplane::node::{NamespaceId, NodeState};
 use vxmesh_controlplane::tables::Id;
 
-/// How long a query waits for dockerd's description of the containers. musl asks again after 2.5 s.
+/// How long a query waits for a dockerd that is silent. musl asks again after 2.5 s.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running container, as dockerd describes it.
@@ -67,6 +67,8 @@ struct DescribedContainers {
     ids_by_name: BTreeMap<String, BTreeSet<String>>,
     /// Whether dockerd has described all its containers since the daemon's start, or was found to be away.
     is_first_list_done: bool,
+    /// When dockerd has last answered a request for that list.
+    last_answer: Option<Instant>,
 }
 
 /// Decides which queries go to Docker's resolver although the cluster has their name.
@@ -74,21 +76,18 @@ struct DescribedContainers {
 pub(crate) struct EngineNames {
     described: watch::Sender<DescribedContainers>,
     sandboxes: ArcSwap<BTreeMap<NamespaceId, Vec<EndpointZone>>>,
-    first_list_deadline: Instant,
+    started: Instant,
 }
 
 impl Default for EngineNames {
     fn default() -> EngineNames {
-        EngineNames {
-            described: watch::Sender::default(),
-            sandboxes: ArcSwap::default(),
-            first_list_deadline: Instant::now() + DESCRIPTION_TIMEOUT,
-        }
+        EngineNames { described: watch::Sender::default(), sandboxes: ArcSwap::default(), started: Instant::now() }
     }
 }
 
 impl EngineNames {
-    /// Adds a container, or replaces its description.
+    /// Adds a container, or replaces its description. That ends the wait of its queries, so its neighbours on Docker's
+    /// own networks must be described by the time that the caller yields.
     pub(crate) fn describe(&self, container: EngineContainer) {
         self.described.send_modify(|described| {
             described.remove(&container.id);
@@ -110,8 +109,23 @@ impl EngineNames {
     }
 
     #[cfg(test)]
-    pub(crate) async fn wait_until_forgotten(&self, container: &str) {
-        let _ = self.described.subscribe().wait_for(|described| !described.by_id.contains_key(container)).await;
+    pub(crate) async fn wait_until_described(&self, container: &str, is_described: bool) {
+        let _ = self.described.subscribe().wait_for(|all| all.by_id.contains_key(container) == is_described).await;
+    }
+
+    /// Whether dockerd has neither described its containers since the daemon's start, nor been found to be away.
+    pub(crate) fn lacks_first_list(&self) -> bool {
+        !self.described.borrow().is_first_list_done
+    }
+
+    /// Says that the first list makes progress, so queries go on waiting for it. On a busy host with many containers,
+    /// it takes longer than [`DESCRIPTION_TIMEOUT`].
+    pub(crate) fn note_answer(&self) {
+        // Wakes nobody: a waiting query looks again at its deadline.
+        self.described.send_if_modified(|described| {
+            described.last_answer = Some(Instant::now());
+            false
+        });
     }
 
     /// Says that all running containers are described.
@@ -173,11 +187,17 @@ impl EngineNames {
     /// Waits while [`EngineNames::is_undecided`], but not for a dockerd that hangs or is still starting.
     pub(super) async fn settle(&self, sandbox: NamespaceId, query: &[u8]) {
         let mut receiver = self.described.subscribe();
-        let is_first_list_due = self.is_first_list_due(&receiver.borrow());
-        let deadline = if is_first_list_due { self.first_list_deadline } else { Instant::now() + DESCRIPTION_TIMEOUT };
+        let first_list_deadline = || self.first_list_deadline(&self.described.borrow());
+        let mut deadline = first_list_deadline().unwrap_or_else(|| Instant::now() + DESCRIPTION_TIMEOUT);
 
-        let decided = receiver.wait_for(|described| !self.lacks_description(described, sandbox, query));
-        let _ = timeout_at(deadline, decided).await;
+        loop {
+            let decided = receiver.wait_for(|described| !self.lacks_description(described, sandbox, query));
+            if timeout_at(deadline, decided).await.is_ok() {
+                return;
+            }
+            let Some(extended) = first_list_deadline() else { return };
+            deadline = extended;
+        }
     }
 
     /// The containers that have `name` on those networks of a sandbox that are Docker's own, the earliest first.
@@ -193,12 +213,14 @@ impl EngineNames {
         client.networks.iter().flat_map(|network| described.holders_on(network, &name)).collect()
     }
 
-    fn is_first_list_due(&self, described: &DescribedContainers) -> bool {
-        !described.is_first_list_done && Instant::now() < self.first_list_deadline
+    /// Until when queries wait for the first list. `None` if it is there, or dockerd has been silent for too long.
+    fn first_list_deadline(&self, described: &DescribedContainers) -> Option<Instant> {
+        let deadline = described.last_answer.unwrap_or(self.started) + DESCRIPTION_TIMEOUT;
+        Some(deadline).filter(|deadline| !described.is_first_list_done && Instant::now() < *deadline)
     }
 
     fn lacks_description(&self, described: &DescribedContainers, sandbox: NamespaceId, query: &[u8]) -> bool {
-        let is_first_list_due = self.is_first_list_due(described);
+        let is_first_list_due = self.first_list_deadline(described).is_some();
         if !is_first_list_due && described.ids_by_name.is_empty() {
             return false;
         }
@@ -208,7 +230,7 @@ impl EngineNames {
 
         // A new container waits only for a name that is on one of Docker's networks, so most first queries never do.
         let is_new = ours.iter().any(|our| !described.by_endpoint.contains_key(&our.endpoint));
-        !ours.is_empty() && (is_first_list_due || (is_new && described.ids_by_name.contains_key(&name)))
+        is_new && (is_first_list_due || described.ids_by_name.contains_key(&name))
     }
 }
 
@@ -431,11 +453,22 @@ mod tests {
     #[test]
     fn after_a_start_of_the_daemon_its_names_wait_for_the_first_list_but_not_for_ever() {
         let mut names = starting(vec![front_on("proxy")]);
-        names.first_list_deadline = Instant::now() + Duration::from_secs(3600);
+        names.started = Instant::now() + Duration::from_secs(3600);
         assert!(names.is_undecided(FRONT, &query("app")));
         assert!(!names.is_undecided(FRONT, &query("example.com")));
 
-        names.first_list_deadline = Instant::now();
+        names.started = Instant::now() - DESCRIPTION_TIMEOUT;
+        assert!(!names.is_undecided(FRONT, &query("app")));
+    }
+
+    #[test]
+    fn names_wait_while_dockerd_answers_but_only_for_their_own_container() {
+        let mut names = starting(vec![front_on("proxy")]);
+        names.started = Instant::now() - DESCRIPTION_TIMEOUT;
+        names.note_answer();
+        assert!(names.is_undecided(FRONT, &query("app")));
+
+        names.describe(container("front", &["proxy"], &[]));
         assert!(!names.is_undecided(FRONT, &query("app")));
     }
 }

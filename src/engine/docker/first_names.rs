@@ -1,0 +1,58 @@
+//! Reads the names of the running containers at the daemon's start, beside the restore of their sandboxes. Until a
+//! container is described, its queries for the cluster's names wait. Nothing is stored here, or told to the cluster.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::timeout;
+
+use super::ids::{ContainerId, DockerNetworkId};
+use super::inspect::{ContainerInspect, ContainerListItem};
+use super::state::DockerDriver;
+
+const MAX_CONCURRENT_INSPECTIONS: usize = 8;
+/// dockerd answers no inspection of a container that waits for our plug-in, which starts after the restore. The others
+/// must be described before their queries give up, after 2 s of silence.
+const INSPECTION_SILENCE_TIMEOUT: Duration = Duration::from_millis(1500);
+
+impl DockerDriver {
+    /// Describes those of the `running` containers to our resolver that its answers depend on.
+    pub(super) async fn read_first_names(&self, running: &[ContainerListItem]) {
+        let is_ours = |network: &DockerNetworkId| self.find_network(network).is_some();
+        let clients: Vec<_> = running.iter().filter(|container| container.networks().any(is_ours)).collect();
+        let mut bridges: BTreeSet<&DockerNetworkId> = BTreeSet::new();
+        for client in &clients {
+            bridges.extend(client.networks().filter(|network| !is_ours(network)));
+        }
+        let is_on_bridge = |container: &ContainerListItem| container.networks().any(|id| bridges.contains(id));
+
+        // The containers on those bridges are described at one go. A client that came before the `app` on its bridge
+        // would get another project's.
+        let on_bridges = running.iter().filter(|container| is_on_bridge(container)).map(|it| it.id.clone()).collect();
+        let mut inspected = Vec::new();
+        self.inspect_each(on_bridges, |container| inspected.push(container)).await;
+        for container in &inspected {
+            self.learn_internal_networks(container).await;
+        }
+        for container in &inspected {
+            self.describe_in_known_order(container);
+        }
+
+        let others = clients.iter().filter(|container| !is_on_bridge(container)).map(|it| it.id.clone()).collect();
+        self.inspect_each(others, |container| self.describe_in_known_order(&container)).await;
+    }
+
+    /// Passes on each container that can be inspected, until dockerd falls silent. The rest is tried again after the
+    /// restore.
+    async fn inspect_each(&self, ids: Vec<ContainerId>, mut take: impl FnMut(ContainerInspect)) {
+        let inspections = stream::iter(ids).map(|id| async move { self.container(&id).await });
+        let mut answers = inspections.buffer_unordered(MAX_CONCURRENT_INSPECTIONS);
+        while let Ok(Some(answer)) = timeout(INSPECTION_SILENCE_TIMEOUT, answers.next()).await {
+            if let Ok(container) = answer {
+                self.control.engine_names().note_answer();
+                take(container);
+            }
+        }
+    }
+}
