@@ -40,10 +40,27 @@ pub(super) struct ContainerRecord {
     pub(super) has_own_service_label: bool,
     /// Whether its state as a backend can change without an event: see [`super::backend_health`].
     pub(super) is_polled_backend: bool,
+    pub(super) inspection: InspectionState,
     /// Of its endpoints whose labels do not hold as they are written.
     pub(super) label_problems: BTreeMap<Id, ActiveProblem>,
     /// Why it is stopped, if dockerd has given it up although its restart policy asks for it to run.
     pub(super) restart_problem: Option<ActiveProblem>,
+}
+
+/// Whether dockerd's description of a container could be read.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) enum InspectionState {
+    #[default]
+    Sound,
+    /// No problem yet: the container may have been locked for a moment.
+    FailedOnce,
+    FailedAgain(ActiveProblem),
+}
+
+impl InspectionState {
+    pub(super) fn problem(&self) -> Option<&ActiveProblem> {
+        if let InspectionState::FailedAgain(problem) = self { Some(problem) } else { None }
+    }
 }
 
 /// Whether a container asks for rules, a rate or a service.

@@ -14,6 +14,7 @@ use vxmesh_controlplane::tables::Id;
 
 use super::api::DockerApiError;
 use super::container_labels::ServiceLabel;
+use super::container_records::InspectionState;
 use super::events::{DockerEvent, DockerEvents};
 use super::ids::ContainerId;
 use super::inspect::{ContainerInspect, ContainerListItem, DockerEndpointSettings};
@@ -71,7 +72,8 @@ impl DockerDriver {
             // What follows changes endpoints and rules, which the restore must find as they were stored.
             if is_restored.wait_for(|is_restored| *is_restored).await.is_ok() {
                 self.take_list(running).await;
-                self.take_events(queue).await;
+                let (readable, readable_queue) = mpsc::channel(1);
+                tokio::join!(self.take_events(queue, readable_queue), self.retry_inspections(readable));
             }
         };
         tokio::join!(self.read_ahead(events, sender), follow);
@@ -114,8 +116,13 @@ impl DockerDriver {
         }
     }
 
-    /// Handles the queued events, and polls the backends in between, until the stream has ended.
-    async fn take_events(self: &Arc<DockerDriver>, mut queue: mpsc::Receiver<DockerEvent>) {
+    /// Handles the queued events until the stream has ended. In between, it polls the backends, and catches up on the
+    /// containers that have become `readable`.
+    async fn take_events(
+        self: &Arc<DockerDriver>,
+        mut queue: mpsc::Receiver<DockerEvent>,
+        mut readable: mpsc::Receiver<ContainerId>,
+    ) {
         let mut poll = interval(BACKEND_POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -125,6 +132,7 @@ impl DockerDriver {
                     Some(event) => self.take_event(event).await,
                     None => return,
                 },
+                Some(id) = readable.recv() => self.follow_container(&id).await,
                 _ = poll.tick(), if has_polled_backends => self.poll_backends().await,
             }
         }
@@ -148,7 +156,7 @@ impl DockerDriver {
         Ok(())
     }
 
-    async fn running_containers(&self) -> Result<Vec<ContainerListItem>, DockerApiError> {
+    pub(super) async fn running_containers(&self) -> Result<Vec<ContainerListItem>, DockerApiError> {
         self.api.get("/containers/json").await
     }
 
@@ -156,6 +164,7 @@ impl DockerDriver {
     async fn follow_container(self: &Arc<DockerDriver>, id: &ContainerId) {
         if let Some(container) = self.sync_container(id).await {
             self.describe_to_resolver(&container).await;
+            self.update_record(id, |record| record.inspection = InspectionState::Sound);
         }
     }
 
@@ -217,8 +226,7 @@ impl DockerDriver {
 
     /// Tells the cluster what dockerd knows of a container, and returns that.
     pub(super) async fn sync_container(self: &Arc<DockerDriver>, id: &ContainerId) -> Option<ContainerInspect> {
-        let inspected = self.container(id).await;
-        let container = inspected.inspect_err(|e| tracing::debug!("cannot inspect container {id:.12}: {e}")).ok()?;
+        let container = self.container(id).await.inspect_err(|e| self.note_failed_inspection(id, e)).ok()?;
 
         if let Some(pid) = container.process_with_mount(&paths::proxy(self.control.api_socket(), self.api.socket())) {
             self.known().socket_mounters.insert(pid, container.name.trim_start_matches('/').to_owned());

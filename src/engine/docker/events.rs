@@ -8,6 +8,7 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 
 use super::ids::ContainerId;
+use crate::engine::containers::nullable;
 
 /// In bytes.
 const MAX_DOCKER_EVENT_SIZE: usize = 1 << 20;
@@ -27,7 +28,7 @@ pub(super) struct DockerEventActor {
     #[serde(rename = "ID")]
     pub(super) id: String,
     /// A container's labels are among these.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "nullable")]
     pub(super) attributes: BTreeMap<String, String>,
 }
 

@@ -1,4 +1,7 @@
 //! The parts of `docker container inspect` that vxmesh reads.
+//!
+//! Each field takes all values of its Go type: an `int` has 64 bits and a sign, and a map or a slice may be `null`. One
+//! value that does not fit would make the whole container unreadable.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +22,7 @@ const PERSISTENT_RESTART_POLICIES: [&str; 2] = ["always", "unless-stopped"];
 /// The end of the error with which vxmesh has refused a start at a boot. dockerd keeps it in the container's state.
 pub(super) const RESTART_PROMISE: &str = "vxmesh will start it again";
 /// How many checks in a row must fail before Docker calls a container unhealthy.
-const DEFAULT_HEALTH_RETRIES: u32 = 3;
+const DEFAULT_HEALTH_RETRIES: i64 = 3;
 /// The label with the id of a container's Swarm service.
 pub(super) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 /// "True" on the containers of `compose run`.
@@ -29,6 +32,8 @@ pub(super) const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerListItem {
     pub(super) id: ContainerId,
+    #[serde(default, deserialize_with = "nullable")]
+    names: Vec<String>,
     #[serde(default, deserialize_with = "nullable")]
     network_settings: ContainerNetworkSettings,
 }
@@ -43,7 +48,7 @@ pub(super) struct ContainerInspect {
     pub(super) image: String,
     pub(super) state: ContainerState,
     pub(super) config: ContainerConfig,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "nullable")]
     host_config: ContainerHostConfig,
     pub(super) network_settings: ContainerNetworkSettings,
     mounts: Option<Vec<ContainerMount>>,
@@ -63,7 +68,7 @@ pub(super) struct ContainerState {
     #[serde(default)]
     pub(super) paused: bool,
     #[serde(default)]
-    pub(super) pid: u32,
+    pid: i64,
     /// Why the last start failed. Empty after a successful start, also if the container failed
     /// later.
     #[serde(default)]
@@ -77,7 +82,7 @@ struct ContainerHealth {
     status: String,
     /// How many checks in a row have failed.
     #[serde(default)]
-    failing_streak: u32,
+    failing_streak: i64,
 }
 
 #[derive(Default, Deserialize)]
@@ -85,7 +90,7 @@ struct ContainerHealth {
 struct HealthCheckConfig {
     /// 0 means [`DEFAULT_HEALTH_RETRIES`].
     #[serde(default)]
-    retries: u32,
+    retries: i64,
 }
 
 /// What dockerd says of a container's health.
@@ -184,6 +189,12 @@ impl DockerDriver {
 }
 
 impl ContainerListItem {
+    /// Legacy links add names of the form `/web/db`.
+    pub(super) fn name(&self) -> &str {
+        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
+        names.find(|name| !name.contains('/')).unwrap_or(&self.id)
+    }
+
     pub(super) fn networks(&self) -> impl Iterator<Item = &DockerNetworkId> {
         self.network_settings.networks.values().map(|joined| &joined.network)
     }
@@ -214,10 +225,15 @@ impl ContainerInspect {
         self.host_config.extra_hosts.iter().flatten().any(|host| host.ends_with(":host-gateway"))
     }
 
+    /// The container's first process, or 0.
+    pub(super) fn pid(&self) -> u32 {
+        self.state.pid.try_into().unwrap_or(0)
+    }
+
     /// The container's first process, if it runs and mounts this socket.
     pub(super) fn process_with_mount(&self, socket: &Path) -> Option<u32> {
         let is_mounted = self.mounts.iter().flatten().any(|mount| is_same_socket(&mount.source, socket));
-        if is_mounted && self.state.running { Some(self.state.pid) } else { None }
+        if is_mounted && self.state.running { Some(self.pid()) } else { None }
     }
 
     pub(super) fn service(&self) -> Option<vxmesh_controlplane::tables::Id> {
@@ -233,6 +249,27 @@ impl ContainerInspect {
             Some(("unhealthy", failures)) if failures < retries => ReportedHealth::Interrupted,
             Some(("unhealthy", _)) => ReportedHealth::Unhealthy,
             _ => ReportedHealth::Healthy,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_number_has_the_range_of_its_go_type() {
+        for number in [i64::MIN, i64::MAX] {
+            let inspected = json!({
+                "Id": "1", "Name": "/web", "HostConfig": null, "Mounts": null,
+                "State": { "Running": true, "Pid": number, "Health": { "Status": "healthy", "FailingStreak": number } },
+                "Config": { "StopTimeout": number, "Healthcheck": { "Retries": number } },
+                "NetworkSettings": { "Networks": { "a": { "NetworkID": "2", "EndpointID": "3", "GwPriority": number } } },
+            });
+            let container: ContainerInspect = serde_json::from_value(inspected).unwrap();
+            assert_eq!(container.reported_health(), ReportedHealth::Healthy);
         }
     }
 }

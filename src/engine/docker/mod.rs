@@ -35,6 +35,7 @@
 //! | `plain_containers` | recognizes containers without rules at Join, so that they keep Docker's bridge |
 //! | `reported` | the containers whose labels are compared with what is in force |
 //! | `inspect` | what dockerd reports about one container |
+//! | `unreadable` | containers whose inspection fails |
 //! | `revive` | restarts containers that dockerd has given up |
 //! | `swarm_role` | whether this host is a Swarm manager, or the leader |
 //! | `swarm` | mirrors Swarm's networks and services into the cluster |
@@ -93,6 +94,7 @@ mod swarm_role;
 #[cfg(test)]
 mod testing;
 mod unplugged;
+mod unreadable;
 pub(crate) mod user_chain;
 
 use std::path::Path;

@@ -172,7 +172,8 @@ impl DockerDriver {
         let of_swarm = known.swarm_problems.iter();
         let of_labels = known.containers.records().flat_map(|record| record.label_problems.values());
         let of_restarts = known.containers.records().filter_map(|record| record.restart_problem.as_ref());
-        of_swarm.chain(of_labels).chain(of_restarts).cloned().collect()
+        let of_inspections = known.containers.records().filter_map(|record| record.inspection.problem());
+        of_swarm.chain(of_labels).chain(of_restarts).chain(of_inspections).cloned().collect()
     }
 
     /// Problems that dockerd's API does not show. Blocks.

@@ -88,7 +88,7 @@ impl DockerDriver {
             if described.endpoints.is_empty() {
                 // Skip a container that cannot be inspected, such as one that was removed meanwhile.
                 let Ok(inspected) = self.container(&container.id).await else { continue };
-                let namespace = blocking(move || Ok(declared::namespace_of(inspected.state.pid))).await;
+                let namespace = blocking(move || Ok(declared::namespace_of(inspected.pid()))).await;
                 described.namespace = namespace.ok().flatten();
             }
             reported.push(described);

@@ -151,6 +151,7 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("container_stopped", "why", "Docker says: network blue not found"),
     ("podman_labels_unchecked", "why", "`podman container inspect` does not answer"),
     ("container_undescribed", "why", "this host currently cannot write its state"),
+    ("container_unreadable", "why", "Docker says: layer does not exist"),
     ("labels_refused", "why", "vxmesh has no label \"vxmesh.alow\": use \"vxmesh.allow\", or remove it"),
     ("labels_too_many", "key", "team"),
     ("label_not_in_force", "why", "the network of pod shop was set up without the label, so stop and start the pod"),

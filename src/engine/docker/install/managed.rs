@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use super::bundle;
 use super::dockerd::BlockingDockerApi;
+use crate::engine::containers::nullable;
 use crate::engine::docker::ids::SWARM_DRIVER as NAME;
 use crate::engine::steps::{InstallSteps, wait_for};
 
@@ -24,14 +25,16 @@ struct ManagedPlugin {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct ManagedPluginSettings {
+    #[serde(default, deserialize_with = "nullable")]
     env: Vec<String>,
+    #[serde(default, deserialize_with = "nullable")]
     mounts: Vec<ManagedPluginMount>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ManagedPluginMount {
-    #[serde(default)]
+    #[serde(default, deserialize_with = "nullable")]
     source: String,
 }
 

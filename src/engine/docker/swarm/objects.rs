@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -38,7 +37,9 @@ struct SwarmIpam {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct SwarmIpamConfig {
-    subnet: IpNet,
+    /// Empty until Swarm has chosen one.
+    #[serde(default)]
+    subnet: String,
     #[serde(default)]
     gateway: String,
 }
@@ -140,9 +141,11 @@ pub(super) struct SwarmEndpoint {
 pub(super) struct SwarmPortConfig {
     #[serde(default)]
     pub(super) protocol: Protocol,
-    pub(super) target_port: u16,
+    /// Swarm takes any `uint32` for a port, and leaves out a 0.
     #[serde(default)]
-    pub(super) published_port: u16,
+    target_port: u32,
+    #[serde(default)]
+    published_port: u32,
     #[serde(default)]
     pub(super) publish_mode: PublishMode,
 }
@@ -208,7 +211,7 @@ impl SwarmNetwork {
         let gateways = configs.iter().filter_map(|config| config.gateway.split('/').next());
         NewNetwork {
             name: self.name.clone(),
-            subnets: configs.iter().map(|config| config.subnet).collect(),
+            subnets: configs.iter().filter_map(|config| config.subnet.parse().ok()).collect(),
             gateways: gateways.filter_map(|address| address.parse().ok()).collect(),
             internal: self.internal,
             options: self.options.clone().unwrap_or_default(),
@@ -282,14 +285,14 @@ impl SwarmService {
     /// Leaves out the ports of mode `host`, which belong to endpoints.
     pub(super) fn ports_known_to_docker(&self) -> Vec<Published> {
         let ports = self.endpoint.ports.iter().flatten();
-        ports.filter(|port| port.publish_mode == PublishMode::Ingress).map(SwarmPortConfig::published).collect()
+        ports.filter(|port| port.publish_mode == PublishMode::Ingress).filter_map(SwarmPortConfig::published).collect()
     }
 
     /// A port of any mode at all addresses, whose number the label also has with an address.
     pub(super) fn exposed_bound_port(&self) -> Option<Published> {
         let in_label = self.ports_in_label();
         let bound = BoundNumbers::of(&in_label);
-        let of_docker = self.endpoint.ports.iter().flatten().map(SwarmPortConfig::published);
+        let of_docker = self.endpoint.ports.iter().flatten().filter_map(SwarmPortConfig::published);
         of_docker.chain(in_label).find(|port| bound.is_exposed_by(port))
     }
 
@@ -304,9 +307,11 @@ impl SwarmService {
 }
 
 impl SwarmPortConfig {
-    fn published(&self) -> Published {
-        let published = Some(self.published_port).filter(|number| *number != 0);
-        Published { mode: self.publish_mode, ..Published::new(published, self.target_port, self.protocol) }
+    /// `None` for numbers that no port has.
+    fn published(&self) -> Option<Published> {
+        let published = Some(u16::try_from(self.published_port).ok()?).filter(|number| *number != 0);
+        let target = u16::try_from(self.target_port).ok().filter(|number| *number != 0)?;
+        Some(Published { mode: self.publish_mode, ..Published::new(published, target, self.protocol) })
     }
 }
 
@@ -315,5 +320,23 @@ impl SwarmTask {
     pub(super) fn running_container(&self) -> Option<&str> {
         let status = self.status.container_status.as_ref().filter(|_| self.status.state == "running")?;
         Some(&status.container)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_beyond_65535_leaves_the_other_ports_of_its_service() {
+        let ports = serde_json::json!([
+            { "TargetPort": 80, "PublishedPort": 8080 },
+            { "TargetPort": u32::MAX, "PublishedPort": 8081 },
+            { "TargetPort": 80, "PublishedPort": u32::MAX },
+            { "PublishedPort": 8082 },
+        ]);
+        let ports: Vec<SwarmPortConfig> = serde_json::from_value(ports).unwrap();
+        let published: Vec<_> = ports.iter().filter_map(SwarmPortConfig::published).collect();
+        assert_eq!(published, [Published::new(Some(8080), 80, Protocol::Tcp)]);
     }
 }

@@ -125,6 +125,9 @@ problems! {
             Do "run `docker rm --force {container}` and recreate it";
         Host container_undescribed[container](why) => "container {container} is missing its names, labels and rules"
             Why "{why}";
+        Host container_unreadable[container](why) unless docker_away => "container {container} cannot be inspected"
+            So "its names, labels and health may be missing or out of date"
+            Why "{why}";
         Host labels_awaited[endpoint]() =>
             "endpoint {endpoint} has no network until dockerd reports its container's labels"
             Because "the labels may contain rules"

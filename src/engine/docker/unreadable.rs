@@ -1,0 +1,120 @@
+//! Inspects containers again whose inspection has failed, and makes a second failure a problem.
+
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::api::DockerApiError;
+use super::container_records::InspectionState;
+use super::ids::ContainerId;
+use super::state::DockerDriver;
+use crate::daemon::monitor::problem::codes;
+
+const INSPECTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+impl DockerDriver {
+    pub(super) fn note_failed_inspection(&self, id: &ContainerId, failure: &DockerApiError) {
+        tracing::debug!("cannot inspect container {id:.12}: {failure}");
+        self.update_record(id, |record| match failure {
+            DockerApiError::Refused(404, _) => record.inspection = InspectionState::Sound,
+            _ if record.inspection == InspectionState::Sound => record.inspection = InspectionState::FailedOnce,
+            _ => {}
+        });
+    }
+
+    /// Sends each container that can be read again to `readable`, until that is closed. This is not the task of the
+    /// events, which would all wait for an inspection that hangs.
+    pub(super) async fn retry_inspections(&self, readable: mpsc::Sender<ContainerId>) {
+        let retries = async {
+            loop {
+                sleep(INSPECTION_RETRY_INTERVAL).await;
+                for id in self.inspect_again().await {
+                    _ = readable.send(id).await;
+                }
+            }
+        };
+        tokio::select! {
+            () = readable.closed() => {}
+            () = retries => {}
+        }
+    }
+
+    /// Returns the containers whose inspection has failed before, and succeeds now.
+    async fn inspect_again(&self) -> Vec<ContainerId> {
+        let failed = self.known().containers.ids_where(|record| record.inspection != InspectionState::Sound);
+        if failed.is_empty() {
+            return Vec::new();
+        }
+        // Only the list can tell their names and networks. A dockerd that gives none is a problem of its own.
+        let Ok(running) = self.running_containers().await else { return Vec::new() };
+
+        let mut readable = Vec::new();
+        for id in failed {
+            let listed = running.iter().find(|container| container.id == id);
+            let Some(listed) = listed.filter(|it| it.networks().any(|network| self.find_network(network).is_some()))
+            else {
+                self.update_record(&id, |record| record.inspection = InspectionState::Sound);
+                continue;
+            };
+
+            match self.container(&id).await {
+                Ok(_) => readable.push(id),
+                Err(removed @ DockerApiError::Refused(404, _)) => self.note_failed_inspection(&id, &removed),
+                Err(e) => {
+                    let problem = codes::container_unreadable(listed.name(), e);
+                    self.update_record(&id, |record| record.inspection = InspectionState::FailedAgain(problem));
+                }
+            }
+        }
+        readable
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::http::{StatusCode, Uri};
+    use serde_json::json;
+
+    use super::*;
+    use crate::engine::docker::testing::{add_network, driver_with_dockerd};
+
+    #[tokio::test]
+    async fn only_a_container_with_an_endpoint_that_is_unreadable_twice_is_a_problem() {
+        let running = [("broken", "ours"), ("bridged", "bridge"), ("removed", "ours"), ("fixed", "ours")];
+        let dockerd = Router::new().fallback(async move |uri: Uri| {
+            let listed = running.map(|(id, network)| {
+                let networks = json!({ network: { "NetworkID": network, "EndpointID": id } });
+                json!({ "Id": id, "Names": [format!("/{id}")], "NetworkSettings": { "Networks": networks } })
+            });
+            let fixed = json!({
+                "Id": "fixed", "Name": "/fixed", "State": { "Running": true }, "Config": {}, "NetworkSettings": {},
+            });
+            match uri.path() {
+                path if path.ends_with("/containers/json") => (StatusCode::OK, json!(listed).to_string()),
+                path if path.ends_with("/fixed/json") => (StatusCode::OK, fixed.to_string()),
+                path if path.ends_with("/removed/json") => (StatusCode::NOT_FOUND, String::new()),
+                path if path.ends_with("/json") => (StatusCode::INTERNAL_SERVER_ERROR, "layer is missing".to_owned()),
+                _ => (StatusCode::OK, String::new()),
+            }
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let docker = driver_with_dockerd(dir.path(), dockerd);
+        add_network(&docker, "ours");
+        let problems =
+            || Vec::from_iter(docker.known().containers.records().filter_map(|it| it.inspection.problem().cloned()));
+
+        for id in ["broken", "bridged", "exited"].map(ContainerId::new) {
+            assert!(docker.sync_container(&id).await.is_none());
+        }
+        for id in ["removed", "fixed"].map(ContainerId::new) {
+            docker.known().containers.add(&id);
+            docker.note_failed_inspection(&id, &DockerApiError::Refused(500, "busy".to_owned()));
+        }
+        assert_eq!(problems(), []);
+
+        assert_eq!(docker.inspect_again().await, [ContainerId::new("fixed")]);
+        assert_eq!(problems(), [codes::container_unreadable("broken", "Docker says: layer is missing")]);
+    }
+}
