@@ -138,3 +138,40 @@ fn networks_have_dockers_order_and_a_service_keeps_its_name_from_its_own_backend
         wait_answer(host, "app", WIKI_APP);
     }
 }
+
+#[test]
+fn a_link_comes_first_also_under_an_allowlist_and_after_a_restart() {
+    need!(engines::can_run().and_then(|()| support::tool("dig")));
+    let (host, upstream) = &host_with_three_apps(Docker::Oldest);
+    const STORE: &str = "10.9.0.20";
+    host.run(&format!("docker run --detach --name store --network proxy --ip {STORE} busybox web"));
+
+    // The very first query counts.
+    let command = "nslookup -type=a db. | grep -A 1 ^Name; exec web";
+    let links = "--link store:db --link rival:far --link a.test:outside";
+    host.run(&format!("docker create --name front --network proxy {links} busybox sh -c '{command}'"));
+    host.run("docker network connect --link wiki-app:app wiki front; docker start front");
+    let first = eventually(host, "docker logs front | grep Address");
+    assert!(first.ends_with(STORE), "{first}");
+
+    let expect_links = || {
+        for (question, expected) in [("db", STORE), ("+tcp app", WIKI_APP), ("far", RIVAL), ("db AAAA", "")] {
+            assert_eq!(host.run(&dig(host, question)), expected, "{question}");
+        }
+    };
+    expect_links();
+    host.run("vxmesh policy allow front b.test");
+    wait_answer(host, "wiki-app", "");
+    expect_links();
+    host.kill_vxmesh();
+    host.start_vxmesh();
+    expect_links();
+
+    // A link does not lead to a name that the rules refuse.
+    assert_eq!(host.run(&dig(host, "outside")), "");
+    assert_eq!(upstream.asked(), [""; 0]);
+
+    host.run("docker kill store wiki-app");
+    wait_answer(host, "db", RIVAL);
+    wait_answer(host, "app", RIVAL);
+}

@@ -100,6 +100,20 @@ pub fn name_in_address_query(message: &[u8]) -> Option<String> {
     if matches!(kind, RecordType::A | RecordType::AAAA) { key(name) } else { None }
 }
 
+/// The response to a query for A or AAAA records, whose name the caller has resolved to `addresses` of both families.
+pub fn answer_with(addresses: &[IpAddr], transport: DnsTransport, message: &[u8], seed: u64) -> Option<Vec<u8>> {
+    let request = DnsRequest::read(message)?;
+    let (_, kind) = request.question().ok()?;
+    Some(reply(&request, transport, addresses_of_type(addresses.iter().copied(), kind), seed))
+}
+
+/// Those of a name's addresses that a query for A or AAAA records asks for.
+fn addresses_of_type(all: impl Iterator<Item = IpAddr>, kind: RecordType) -> DnsLookup<'static> {
+    let wants_ipv4 = kind == RecordType::A;
+    let addresses: Vec<IpAddr> = all.filter(|ip| ip.is_ipv4() == wants_ipv4).collect();
+    if addresses.is_empty() { DnsLookup::NoData } else { DnsLookup::Addresses(addresses) }
+}
+
 /// Encodes the response for a name that the cluster owns.
 fn reply(request: &DnsRequest, transport: DnsTransport, found: DnsLookup<'_>, seed: u64) -> Vec<u8> {
     match found {
@@ -153,11 +167,7 @@ fn named<'a>(view: &'a DnsView, key: &str, kind: RecordType) -> Option<DnsLookup
     if let Some(found) = view.find(key) {
         return Some(match kind {
             _ if found.is_only_reserved() => DnsLookup::NoName,
-            RecordType::A | RecordType::AAAA => {
-                let wants_ipv4 = kind == RecordType::A;
-                let addresses: Vec<IpAddr> = found.addresses().filter(|ip| ip.is_ipv4() == wants_ipv4).collect();
-                if addresses.is_empty() { DnsLookup::NoData } else { DnsLookup::Addresses(addresses) }
-            }
+            RecordType::A | RecordType::AAAA => addresses_of_type(found.addresses(), kind),
             RecordType::ANY => any(),
             _ => DnsLookup::NoData,
         });

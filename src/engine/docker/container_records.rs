@@ -40,6 +40,8 @@ pub(super) struct ContainerRecord {
     pub(super) has_own_service_label: bool,
     /// Whether its state as a backend can change without an event: see [`super::backend_health`].
     pub(super) is_polled_backend: bool,
+    /// The aliases of its links, in lower case.
+    pub(super) link_aliases: BTreeSet<String>,
     pub(super) inspection: InspectionState,
     /// Of its endpoints whose labels do not hold as they are written.
     pub(super) label_problems: BTreeMap<Id, ActiveProblem>,

@@ -360,7 +360,14 @@ mod tests {
         let names = docker.control.engine_names();
         let (id, name) = ("app".to_owned(), "app".to_owned());
         let dns_names = vec![name.clone()];
-        let bridge = JoinedNetwork { id: "n1".into(), name: "cloud".into(), endpoint: Id([1; 32]), dns_names };
+        let bridge = JoinedNetwork {
+            id: "n1".into(),
+            name: "cloud".into(),
+            endpoint: Id([1; 32]),
+            dns_names,
+            addresses: Vec::new(),
+            links: Default::default(),
+        };
         names.describe(EngineContainer { id, name, service: None, networks: vec![bridge] });
 
         // The stream has ended, so `follow_events` returns as soon as the inspection has timed out.

@@ -149,6 +149,9 @@ pub(super) struct DockerEndpointSettings {
     #[serde(rename = "EndpointID")]
     pub(super) endpoint: String,
     pub(super) aliases: Option<Vec<String>>,
+    /// `TARGET` or `TARGET:ALIAS`.
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) links: Vec<String>,
     #[serde(rename = "DNSNames")]
     pub(super) names: Option<Vec<String>>,
     #[serde(default, deserialize_with = "nullable")]
@@ -183,6 +186,9 @@ impl DockerDriver {
         let inspected = self.api.get(&format!("/containers/{id}/json")).await;
         if is_new && matches!(inspected, Err(DockerApiError::Refused(404, _))) {
             self.known().containers.remove(id);
+        }
+        if let Ok(container) = &inspected {
+            self.expect_links(container);
         }
         inspected
     }

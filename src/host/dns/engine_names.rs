@@ -4,8 +4,12 @@
 //! `app`. Docker's resolver takes the container's networks in a fixed order, and so must we. It cannot simply be asked
 //! first: it sends the names that it lacks upstream. So it gets only the names that dockerd has listed on a network
 //! that comes before all of ours with that name.
+//!
+//! A container's links (`--link`, or Compose's `links`) come before all networks. We answer those ourselves, so they
+//! also work where rules have blocked Docker's resolver.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +43,9 @@ pub(crate) struct JoinedNetwork {
     pub(crate) endpoint: Id,
     /// The container's names that only Docker's resolver knows, in lower case. Empty on a network of ours.
     pub(crate) dns_names: Vec<String>,
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The name of each link's target, by the link's alias. Both are in lower case.
+    pub(crate) links: BTreeMap<String, String>,
 }
 
 /// A container that has a name on one of Docker's own networks.
@@ -56,6 +63,8 @@ struct EndpointZone {
     /// Whether the network has a place in the order of Docker's resolver. One of `vxmesh attach` has none, and Swarm's
     /// always come first.
     is_ordered: bool,
+    /// Whether dockerd has made the endpoint, and will describe it.
+    is_of_engine: bool,
 }
 
 /// What dockerd has described.
@@ -65,6 +74,8 @@ struct DescribedContainers {
     by_endpoint: BTreeMap<Id, Arc<EngineContainer>>,
     /// The ids of the containers with each of [`JoinedNetwork::dns_names`].
     ids_by_name: BTreeMap<String, BTreeSet<String>>,
+    /// The aliases of all known links, also of containers that have not started yet.
+    link_aliases: BTreeSet<String>,
     /// Whether dockerd has described all its containers since the daemon's start, or was found to be away.
     is_first_list_done: bool,
     /// When dockerd has last answered a request for that list.
@@ -93,6 +104,11 @@ impl EngineNames {
             described.remove(&container.id);
             described.insert(container);
         });
+    }
+
+    /// Replaces the names for which a new container waits until it is described, because they may be its links.
+    pub(crate) fn expect_links(&self, aliases: BTreeSet<String>) {
+        self.described.send_modify(|described| described.link_aliases = aliases);
     }
 
     /// Takes a container off a network. Both ids are Docker's.
@@ -147,14 +163,54 @@ impl EngineNames {
 
             let is_ordered = attachment.engine && !zone.is_of_swarm();
             let endpoints = sandboxes.entry(attachment.namespace).or_default();
-            endpoints.push(EndpointZone { endpoint: *id, zone: zone.clone(), is_ordered });
+            endpoints.push(EndpointZone {
+                endpoint: *id,
+                zone: zone.clone(),
+                is_ordered,
+                is_of_engine: attachment.engine,
+            });
         }
         self.sandboxes.store(Arc::new(sandboxes));
+    }
+
+    /// The addresses of the target, if a query for addresses has the alias of one of the sandbox's links, alone or as
+    /// `alias.network`. `None` if the target is gone: the name then means what it would without the link.
+    pub(super) fn resolve_link(&self, sandbox: NamespaceId, query: &[u8]) -> Option<Vec<IpAddr>> {
+        let described = self.described.borrow();
+        let sandboxes = self.sandboxes.load();
+        let ours: Vec<&EndpointZone> = sandboxes.get(&sandbox)?.iter().collect();
+        let client = ours.iter().find_map(|our| described.by_endpoint.get(&our.endpoint))?;
+        if client.networks.iter().all(|network| network.links.is_empty()) {
+            return None;
+        }
+
+        let name = name_in_address_query(query)?;
+        for network in &client.networks {
+            let Some((alias, target)) = network.link_called(&name) else { continue };
+            let local = described.container_called(target, network);
+            // Compose links a service's name to its backend. Clients must still get the virtual IP.
+            if local.is_some_and(|(container, _)| is_backend_behind(container, alias, &ours)) {
+                continue;
+            }
+
+            // On a network of ours, the target may be on another host.
+            let addresses = match ours.iter().find(|our| our.endpoint == network.endpoint) {
+                Some(our) => our.zone.addresses_of(target),
+                None => local.map(|(_, joined)| joined.addresses.clone()).unwrap_or_default(),
+            };
+            if !addresses.is_empty() {
+                return Some(addresses);
+            }
+        }
+        None
     }
 
     /// Whether Docker's resolver must answer a query, although the cluster has its name. Only queries for addresses
     /// qualify: Docker would send the other types upstream.
     pub(super) fn comes_first(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
+        if self.resolve_link(sandbox, query).is_some() {
+            return false;
+        }
         let described = self.described.borrow();
         if described.ids_by_name.is_empty() {
             return false;
@@ -178,7 +234,7 @@ impl EngineNames {
         false
     }
 
-    /// Whether [`EngineNames::comes_first`] cannot be told yet. A container's process starts before dockerd describes
+    /// Whether the links, or [`EngineNames::comes_first`], cannot be told yet. A container's process starts before dockerd describes
     /// it, and nginx keeps the first address that it gets. After a restart of the daemon, no container is described.
     pub(super) fn is_undecided(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
         self.lacks_description(&self.described.borrow(), sandbox, query)
@@ -186,12 +242,27 @@ impl EngineNames {
 
     /// Waits while [`EngineNames::is_undecided`], but not for a dockerd that hangs or is still starting.
     pub(super) async fn settle(&self, sandbox: NamespaceId, query: &[u8]) {
+        self.wait_while(|described| self.lacks_description(described, sandbox, query)).await;
+    }
+
+    /// As [`EngineNames::settle`] where rules have blocked Docker's resolver, so that only links matter.
+    pub(super) async fn settle_links(&self, sandbox: NamespaceId, query: &[u8]) {
+        let Some(name) = name_in_address_query(query) else { return };
+        // After a restart, any short name may be a link. But nothing waits for a dockerd that has not answered at all.
+        let may_be_link = |described: &DescribedContainers| {
+            let is_being_listed = described.last_answer.is_some() && self.first_list_deadline(described).is_some();
+            described.link_aliases.contains(&name) || (is_being_listed && !name.contains('.'))
+        };
+        self.wait_while(|described| may_be_link(described) && self.is_undescribed(described, sandbox)).await;
+    }
+
+    async fn wait_while(&self, is_undecided: impl Fn(&DescribedContainers) -> bool) {
         let mut receiver = self.described.subscribe();
         let first_list_deadline = || self.first_list_deadline(&self.described.borrow());
         let mut deadline = first_list_deadline().unwrap_or_else(|| Instant::now() + DESCRIPTION_TIMEOUT);
 
         loop {
-            let decided = receiver.wait_for(|described| !self.lacks_description(described, sandbox, query));
+            let decided = receiver.wait_for(|described| !is_undecided(described));
             if timeout_at(deadline, decided).await.is_ok() {
                 return;
             }
@@ -219,18 +290,27 @@ impl EngineNames {
         Some(deadline).filter(|deadline| !described.is_first_list_done && Instant::now() < *deadline)
     }
 
+    /// Whether a sandbox has an endpoint that dockerd has yet to describe.
+    fn is_undescribed(&self, described: &DescribedContainers, sandbox: NamespaceId) -> bool {
+        let sandboxes = self.sandboxes.load();
+        let mut ours = sandboxes.get(&sandbox).into_iter().flatten();
+        ours.any(|our| our.is_of_engine && !described.by_endpoint.contains_key(&our.endpoint))
+    }
+
     fn lacks_description(&self, described: &DescribedContainers, sandbox: NamespaceId, query: &[u8]) -> bool {
         let is_first_list_due = self.first_list_deadline(described).is_some();
-        if !is_first_list_due && described.ids_by_name.is_empty() {
+        if !is_first_list_due && described.ids_by_name.is_empty() && described.link_aliases.is_empty() {
             return false;
         }
         let Some(name) = name_in_address_query(query) else { return false };
         let sandboxes = self.sandboxes.load();
         let ours = endpoints_that_may_yield(&sandboxes, sandbox, &name);
 
-        // A new container waits only for a name that is on one of Docker's networks, so most first queries never do.
+        // A new container waits only for a name that a link or one of Docker's networks has, so most first queries
+        // never do.
         let is_new = ours.iter().any(|our| !described.by_endpoint.contains_key(&our.endpoint));
-        is_new && (is_first_list_due || described.ids_by_name.contains_key(&name))
+        let has_rival = described.ids_by_name.contains_key(&name) || described.link_aliases.contains(&name);
+        is_new && (is_first_list_due || has_rival)
     }
 }
 
@@ -248,6 +328,14 @@ fn endpoints_that_may_yield<'a>(
 fn is_backend_behind(container: &EngineContainer, name: &str, ours: &[&EndpointZone]) -> bool {
     let Some(service) = &container.service else { return false };
     ours.iter().any(|our| our.zone.is_name_of_service(name, service))
+}
+
+impl JoinedNetwork {
+    /// The alias and the target of the link that `name` means here: `alias`, or `alias.network`.
+    fn link_called(&self, name: &str) -> Option<(&String, &String)> {
+        let unqualified = || name.strip_suffix(&self.name.to_ascii_lowercase())?.strip_suffix('.');
+        self.links.get_key_value(name).or_else(|| self.links.get_key_value(unqualified()?))
+    }
 }
 
 impl DescribedContainers {
@@ -280,6 +368,16 @@ impl DescribedContainers {
         Some(Arc::unwrap_or_clone(container))
     }
 
+    /// The container that a link on `network` means by `target`, and its place there.
+    fn container_called(&self, target: &str, network: &JoinedNetwork) -> Option<(&EngineContainer, &JoinedNetwork)> {
+        self.by_id.values().find_map(|container| {
+            let joined = container.networks.iter().find(|joined| joined.id == network.id)?;
+            let has_name =
+                container.name.eq_ignore_ascii_case(target) || joined.dns_names.iter().any(|it| it == target);
+            if has_name { Some((&**container, joined)) } else { None }
+        })
+    }
+
     /// The containers that have `name` on `network`.
     fn holders_on(&self, network: &JoinedNetwork, name: &str) -> Vec<NameHolder> {
         let has_name_there =
@@ -300,6 +398,9 @@ mod tests {
     use super::*;
 
     const FRONT: NamespaceId = NamespaceId { dev: 1, ino: 1 };
+    /// The address of each container on Docker's own networks, and of each on ours.
+    const BRIDGE_ADDRESS: &str = "172.18.0.2";
+    const OUR_ADDRESS: &str = "10.1.0.2";
 
     /// The id of a container's endpoint on a network.
     fn endpoint(container: &str, network: &str) -> Id {
@@ -316,6 +417,8 @@ mod tests {
             name: network.to_string(),
             endpoint: endpoint(name, network),
             dns_names: dns_names.iter().map(ToString::to_string).collect(),
+            addresses: vec![BRIDGE_ADDRESS.parse().unwrap()],
+            links: BTreeMap::new(),
         };
         let networks = networks.iter().map(joined).collect();
         EngineContainer { id: name.to_owned(), name: name.to_owned(), service: None, networks }
@@ -323,7 +426,7 @@ mod tests {
 
     /// The front's endpoint on a network with the containers `app` and `wiki`, and the service `web` or `www`.
     fn front_on(network: &str) -> EndpointZone {
-        let addresses = ["10.1.0.2".parse().unwrap()];
+        let addresses = [OUR_ADDRESS.parse().unwrap()];
         let endpoints = ["app", "wiki"].map(|name| ZoneEndpoint { name, aliases: &[], addresses: &addresses });
         let service = ZoneService {
             name: "web",
@@ -337,7 +440,7 @@ mod tests {
             ports: Vec::new(),
         };
         let zone = Arc::new(DnsZone::new(network, false, endpoints, [service]));
-        EndpointZone { endpoint: endpoint("front", network), zone, is_ordered: true }
+        EndpointZone { endpoint: endpoint("front", network), zone, is_ordered: true, is_of_engine: true }
     }
 
     /// A daemon that has just started, with the front's endpoints.
@@ -427,6 +530,59 @@ mod tests {
             assert!(!names.comes_first(FRONT, &query("app")), "change {index}");
             assert!(!names.is_undecided(FRONT, &query("app")), "change {index}");
         }
+    }
+
+    /// The front is on `proxy` and then on `cloud`, with these aliases and targets on both, as Compose has them.
+    fn front_with_links(links: &[(&str, &str)]) -> EngineNames {
+        let names = front_among(&[]);
+        let mut front = container("front", &["proxy", "cloud"], &[]);
+        for network in &mut front.networks {
+            network.links = links.iter().map(|(alias, target)| (alias.to_string(), target.to_string())).collect();
+        }
+        names.describe(front);
+        names
+    }
+
+    #[test]
+    fn a_link_comes_before_all_networks_until_its_target_is_gone() {
+        let names = front_with_links(&[("app", "cloud-app"), ("docs", "wiki"), ("wiki", "removed")]);
+        for (name, expected) in [
+            ("App", Some(BRIDGE_ADDRESS)),
+            ("app.cloud", Some(BRIDGE_ADDRESS)),
+            ("app.proxy", None),
+            ("docs", Some(OUR_ADDRESS)),
+            ("docs.proxy", Some(OUR_ADDRESS)),
+            ("wiki", None),
+        ] {
+            let expected = expected.map(|address| vec![address.parse().unwrap()]);
+            assert_eq!(names.resolve_link(FRONT, &query(name)), expected, "{name}");
+        }
+
+        names.forget("cloud-app");
+        assert_eq!(names.resolve_link(FRONT, &query("app")), None);
+    }
+
+    #[test]
+    fn a_service_keeps_its_names_against_a_link_to_its_own_backend() {
+        for (service, is_linked) in [(Some("web"), false), (Some("api"), true), (None, true)] {
+            let names = front_with_links(&[("web", "cloud-web"), ("www", "cloud-web"), ("first", "cloud-web")]);
+            let target = container("cloud-web", &["proxy", "cloud"], &[]);
+            names.describe(EngineContainer { service: service.map(str::to_owned), ..target });
+
+            for name in ["web", "www"] {
+                assert_eq!(names.resolve_link(FRONT, &query(name)).is_some(), is_linked, "{name} of {service:?}");
+            }
+            assert!(names.resolve_link(FRONT, &query("first")).is_some());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_new_container_waits_for_its_description_if_the_name_may_be_its_link() {
+        let names = front_among(&[]);
+        names.expect_links(["wiki".to_owned()].into());
+        assert!(names.is_undecided(FRONT, &query("wiki")));
+        assert!(names.settle_links(FRONT, &query("wiki")).now_or_never().is_none());
+        assert!(names.settle_links(FRONT, &query("app")).now_or_never().is_some());
     }
 
     #[test]

@@ -224,7 +224,9 @@ impl EngineRelay {
     /// the container.
     async fn await_route(&self, transport: DnsTransport, query: &[u8]) -> EngineRoute {
         self.service.gates.settle(&self.client).await;
-        if !self.service.gates.confines(&self.client) {
+        if self.service.gates.confines(&self.client) {
+            self.service.engine_names.settle_links(self.redirect.identity, query).await;
+        } else {
             self.service.engine_names.settle(self.redirect.identity, query).await;
         }
 

@@ -124,7 +124,7 @@ impl DnsResponder {
         let views = self.views.load();
         let Some(view) = views.get(client) else { return DnsVerdict::Drop };
         // Without random bytes, only the order of addresses is no longer random.
-        let verdict = dns::answer(&self.adapt(client, view), transport, message, random().unwrap_or(0));
+        let verdict = self.answer(client, &self.adapt(client, view), transport, message, random().unwrap_or(0));
         let counter = match &verdict {
             DnsVerdict::Answer(_) => &self.answered,
             DnsVerdict::Forward(query) if self.gates.block(client, query, self.now()).is_some() => &self.answered,
@@ -133,6 +133,25 @@ impl DnsResponder {
         };
         counter.fetch_add(1, Ordering::Relaxed);
         verdict
+    }
+
+    /// Answers from a container's links first, and then from its `view`. Like the cluster's names, a link passes no
+    /// gate, so an alias that a rule allows does not open the target's addresses.
+    fn answer(
+        &self,
+        client: &DnsClient,
+        view: &DnsView,
+        transport: DnsTransport,
+        message: &[u8],
+        seed: u64,
+    ) -> DnsVerdict {
+        if let DnsClient::Sandbox(sandbox) = client
+            && let Some(addresses) = self.engine_names.resolve_link(*sandbox, message)
+            && let Some(answer) = dns::answer_with(&addresses, transport, message, seed)
+        {
+            return DnsVerdict::Answer(answer);
+        }
+        dns::answer(view, transport, message, seed)
     }
 
     /// Keeps a client's final answer for `flows`. Call this before it is sent, so that the connection that follows
@@ -175,7 +194,7 @@ impl DnsResponder {
     pub(super) fn predict(&self, client: &DnsClient, message: &[u8]) -> DnsVerdict {
         let Some(view) = self.views.load().get(client).cloned() else { return DnsVerdict::Drop };
         let view = if self.bridges_of(client).is_some() { view.beside_bridge() } else { view.with_swarm_names() };
-        dns::answer(&view, DnsTransport::Tcp, message, 0)
+        self.answer(client, &view, DnsTransport::Tcp, message, 0)
     }
 
     pub(super) fn bridges(&self) -> MutexGuard<'_, BTreeMap<DnsClient, Arc<BridgeResolvers>>> {

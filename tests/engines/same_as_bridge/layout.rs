@@ -12,6 +12,8 @@ pub(super) const SHARED_NETWORK: &str = "proxy";
 /// [`SHARED_NETWORK`], and those of the others after it.
 const PROJECTS: [&str; 4] = ["blog", "cloud", "shop", "wiki"];
 pub(super) const SERVICE_NAMES: [&str; 3] = ["app", "db", "web"];
+/// The alias of some links, which is no container's name.
+pub(super) const LINK_ALIAS: &str = "upstream";
 
 /// The port of each container's server, for TCP and UDP.
 pub(super) const SERVER_PORT: u16 = 80;
@@ -50,6 +52,14 @@ impl Protocol {
     }
 }
 
+/// An entry of a service's `links`.
+#[derive(Clone, Copy, Debug)]
+struct Link {
+    target: &'static str,
+    alias: &'static str,
+    is_target_on_shared_network: bool,
+}
+
 /// A Compose service, with one container.
 #[derive(Debug)]
 pub(super) struct Service {
@@ -60,6 +70,7 @@ pub(super) struct Service {
     pub(super) published: &'static [Protocol],
     pub(super) host_port: u16,
     pub(super) is_on_loopback: bool,
+    link: Option<Link>,
 }
 
 impl Service {
@@ -75,6 +86,13 @@ impl Service {
     /// Whether Docker gives the container's default route, and so its published ports, to the shared network.
     pub(super) fn has_shared_gateway(&self) -> bool {
         self.networks == Networks::Shared || (self.networks == Networks::Both && SHARED_NETWORK < self.project)
+    }
+
+    /// Whether `name` is the alias of its link on the shared network, which the link's target is not on. Docker then
+    /// finds nothing, whereas vxmesh goes on as if there were no link.
+    pub(super) fn is_dead_link(&self, name: &str) -> bool {
+        let link = self.link.filter(|link| !link.is_target_on_shared_network);
+        link.is_some_and(|link| name == format!("{}.{SHARED_NETWORK}", link.alias))
     }
 
     fn definition(&self) -> Value {
@@ -95,6 +113,7 @@ impl Service {
             "expose": [SERVER_PORT.to_string()],
             "ports": ports,
             "networks": networks,
+            "links": Vec::from_iter(self.link.map(|link| format!("{}:{}", link.target, link.alias))),
         })
     }
 }
@@ -135,12 +154,24 @@ impl Layout {
                 );
                 let host_port = FIRST_HOST_PORT + services.len() as u16;
                 let is_on_loopback = below(rng, 4) == 0;
-                services.push(Service { project, name, networks, published, host_port, is_on_loopback });
+                services.push(Service { project, name, networks, published, host_port, is_on_loopback, link: None });
             }
         }
 
         let on_shared = Vec::from_iter((0..services.len()).filter(|index| services[*index].is_on_shared_network()));
-        Layout { projects, services, labelled: pick(rng, &on_shared), label: pick(rng, &LABELS) }
+        let (labelled, label) = (pick(rng, &on_shared), pick(rng, &LABELS));
+
+        // Most fronts link to their project's other service, if the two have a network in common.
+        for project in services.chunks_mut(2) {
+            let [front, back] = project else { continue };
+            let unused = SERVICE_NAMES.into_iter().find(|name| ![front.name, back.name].contains(name));
+            let alias = pick(rng, &[Some(back.name), Some(back.name), unused, Some(LINK_ALIAS), None]);
+            let is_target_on_shared_network = back.is_on_shared_network();
+            if is_target_on_shared_network || front.networks == Networks::Both {
+                front.link = alias.map(|alias| Link { target: back.name, alias, is_target_on_shared_network });
+            }
+        }
+        Layout { projects, services, labelled, label }
     }
 
     pub(super) fn labelled(&self) -> &Service {

@@ -1,8 +1,8 @@
 //! What works with Docker's bridge works the same when a network becomes vxmesh's, and a label changes only its own
 //! container.
 //!
-//! A seed makes Compose projects with their own bridges and one shared network. They run with Docker alone, which gives
-//! the expected answer to each [`Question`]. The answers must be the same:
+//! A seed makes Compose projects with links, their own bridges and one shared network. They run with Docker alone,
+//! which gives the expected answer to each [`Question`]. The answers must be the same:
 //!
 //! 1. when the shared network is vxmesh's;
 //! 2. when one container has got a label, and the others have restarted;

@@ -12,7 +12,7 @@ use serde_json::Value;
 use support::dns;
 use support::engines::{COMPOSE_1, Host, Underlay};
 
-use super::layout::{Layout, Protocol, SERVER_PORT, SERVICE_NAMES, SHARED_NETWORK, Service};
+use super::layout::{LINK_ALIAS, Layout, Protocol, SERVER_PORT, SERVICE_NAMES, SHARED_NETWORK, Service};
 use crate::policy_names::within;
 
 /// The port of the program on the host.
@@ -45,7 +45,7 @@ pub(super) type Findings = BTreeMap<(String, Question), Result<String, String>>;
 /// Asks all questions but [`Question::ComposePort`]. A container that does not run has no answers.
 pub(super) fn probe(underlay: &Underlay, host: &Host, layout: &Layout, services: &[&Service]) -> Findings {
     let mut names = Vec::new();
-    for name in SERVICE_NAMES {
+    for name in SERVICE_NAMES.into_iter().chain([LINK_ALIAS]) {
         names.extend([name.to_owned(), format!("{name}.{SHARED_NETWORK}")]);
     }
     names.extend(layout.services.iter().map(|service| container_name(host, service)));
@@ -55,6 +55,7 @@ pub(super) fn probe(underlay: &Underlay, host: &Host, layout: &Layout, services:
         let container = host.api(&format!("/containers/{}/json", container_name(host, service)));
         let Some(namespace) = namespace_of(host, &container) else { continue };
 
+        let names = Vec::from_iter(names.iter().filter(|name| !service.is_dead_link(name)).cloned());
         let mut answers = within(namespace, || probe_from_container(&names));
         answers.extend(probe_published_ports(underlay, host, service));
         answers.push((Question::ListedPorts, Ok(container["NetworkSettings"]["Ports"].to_string())));
