@@ -32,15 +32,25 @@ unset XTABLES_LOCKFILE
 exec iptables-legacy "$@"
 "#;
 
+/// Stands in for iptables, and logs each call.
+const LOGGING: &str = r#"#!/bin/sh
+echo "$*" >>/run/iptables-calls
+PATH=${PATH#/run/bin:} exec iptables "$@"
+"#;
+
 const CONFINED: &str = concat!("#!/bin/sh\nVXMESH_USER=nobody exec '", env!("CARGO_BIN_EXE_vxmesh"), "' \"$@\"\n");
 
 /// Runs vxmesh where it finds no programs.
 const WITHOUT_PROGRAMS: &str = concat!("#!/bin/sh\nPATH=/nowhere exec '", env!("CARGO_BIN_EXE_vxmesh"), "' \"$@\"\n");
 
 #[test]
-fn names_are_found_beside_rules_of_iptables() {
+fn names_are_found_beside_rules_of_iptables_which_a_restart_leaves_alone() {
     need!(engines::can_run().and_then(|()| support::tool("dig")));
-    exercise(|_| {});
+    let host = exercise(|host| replace(host, "iptables", LOGGING));
+
+    // One rule for UDP and one for TCP, at the container's start.
+    let inserted = host.run("grep -e '-I OUTPUT ! -s 127.0.0.11' /run/iptables-calls");
+    assert_eq!(inserted.lines().count(), 2, "{inserted}");
 }
 
 #[test]
