@@ -4,10 +4,12 @@
 //! them. Networks are listed as the user has typed them: see [`super::labelled::lists_network`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 use vxmesh_controlplane::tables::{Id, SERVICE_LABEL};
 
 use super::ids::ContainerId;
+use super::list_schedule::EVENT_SETTLING_TIME;
 use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::daemon::monitor::problem::ActiveProblem;
 
@@ -34,6 +36,8 @@ pub(super) enum DockerdState {
 #[derive(Debug, Default)]
 pub(super) struct ContainerRecord {
     pub(super) kind: ContainerKind,
+    /// Only that of a labelled container is read.
+    pub(super) networks_poll: NetworksPoll,
     /// The keys of the settings and the service among its labels that are its image's, once the image has been read.
     pub(super) image_labels: Option<BTreeSet<String>>,
     /// Whether an earlier daemon has found that its label `vxmesh.service` is not its image's.
@@ -75,6 +79,32 @@ pub(super) enum ContainerKind {
     Plain { networks: BTreeSet<String> },
     /// By its labels. `networks` are those of its next start, once they are known.
     Labelled { networks: Option<BTreeSet<String>> },
+}
+
+/// Whether dockerd must be polled for a container's networks. It sends no event when a stopped container is connected
+/// or disconnected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum NetworksPoll {
+    /// Until a list shows the container as running.
+    #[default]
+    Needed,
+    /// The same, with a list from this time or later. An earlier one may lack the last change.
+    NeededUntil(Instant),
+    /// The container runs, so events tell of each change.
+    Needless,
+}
+
+impl NetworksPoll {
+    pub(super) fn after_change(now: Instant) -> NetworksPoll {
+        NetworksPoll::NeededUntil(now + EVENT_SETTLING_TIME)
+    }
+
+    /// Takes a list, asked for at `asked_at`, that shows the container as running.
+    pub(super) fn on_running(&mut self, asked_at: Instant) {
+        if !matches!(*self, NetworksPoll::NeededUntil(settled_at) if asked_at < settled_at) {
+            *self = NetworksPoll::Needless;
+        }
+    }
 }
 
 impl ContainerKind {
@@ -132,6 +162,8 @@ impl DockerContainers {
             if kind != ContainerKind::Unknown {
                 record.kind = kind;
             }
+            // Events may have been missed.
+            record.networks_poll = NetworksPoll::Needed;
             self.records.insert(id, record);
         }
         self.dockerd = DockerdState::Listed;

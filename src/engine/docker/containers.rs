@@ -17,7 +17,8 @@ use super::container_labels::ServiceLabel;
 use super::container_records::InspectionState;
 use super::events::{DockerEvent, DockerEvents};
 use super::ids::ContainerId;
-use super::inspect::{ContainerInspect, ContainerListItem, DockerEndpointSettings};
+use super::inspect::{ContainerInspect, DockerEndpointSettings};
+use super::running_list::RunningContainer;
 use super::state::DockerDriver;
 use super::{ids, paths};
 use crate::daemon::endpoints::engine::ContainerDescription;
@@ -81,7 +82,7 @@ impl DockerDriver {
     }
 
     /// Describes the `running` containers, and wakes the tasks that have missed events too.
-    async fn take_list(self: &Arc<DockerDriver>, running: Vec<ContainerListItem>) {
+    async fn take_list(self: &Arc<DockerDriver>, running: Vec<RunningContainer>) {
         for record in self.known().containers.records_mut() {
             record.is_polled_backend = false;
         }
@@ -150,14 +151,10 @@ impl DockerDriver {
 
     /// Describes all running containers.
     pub(super) async fn sync_containers(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
-        for ContainerListItem { id, .. } in self.running_containers().await? {
+        for RunningContainer { id, .. } in self.running_containers().await? {
             self.sync_container(&id).await;
         }
         Ok(())
-    }
-
-    pub(super) async fn running_containers(&self) -> Result<Vec<ContainerListItem>, DockerApiError> {
-        self.api.get("/containers/json").await
     }
 
     /// Tells the cluster and the resolver what dockerd knows of a container. Only for the task that reads the events.
@@ -170,15 +167,11 @@ impl DockerDriver {
 
     /// Handles an event of dockerd: updates the container that it is about, and wakes the tasks that it may concern.
     ///
-    /// `changed` wakes the task that mirrors Swarm's networks and services, `networks_changed` the one for networks
-    /// without Swarm, and `host_ports_changed` the one that follows the published ports of Docker's bridges.
+    /// `changed` wakes the task that mirrors Swarm's networks and services, and `networks_changed` the one for networks
+    /// without Swarm.
     async fn take_event(self: &Arc<DockerDriver>, event: DockerEvent) {
         // Again, because an inspection for an earlier event may have brought the names back.
         self.drop_names_after(&event);
-
-        if matches!(event.action.as_str(), "start" | "die" | "connect" | "disconnect") {
-            self.host_ports_changed.notify_one();
-        }
 
         let attributes = &event.actor.attributes;
         match (event.kind.as_str(), event.action.as_str(), event.container()) {

@@ -1,30 +1,33 @@
-//! Follows the creations and removals of containers, and learns what their Join will need to know.
+//! Follows the creations and removals of containers, and learns what their Join will need to know. Also notes the other
+//! events that change dockerd's lists of containers.
 //!
 //! These events have a stream of their own, because the task of [`super::containers`] waits for containers that are
 //! starting.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper::Method;
 use hyper::body::Bytes;
+use serde_json::json;
 
 use super::api::DockerApiError;
-use super::container_records::{ContainerKind, DockerdState};
+use super::container_records::{ContainerKind, DockerdState, NetworksPoll};
 use super::events::DockerEvents;
 use super::ids::ContainerId;
 use super::labelled::{ALL_CONTAINERS_PATH, ListedContainer, has_settings};
 use super::state::DockerDriver;
+use crate::client::encode;
 use crate::daemon::monitor::supervisor::Job;
 
 /// Its interval is short, because a container that is created meanwhile is not foreseen.
 const CREATIONS_JOB: Job =
     Job::of_docker("docker-labels", Duration::from_millis(100), "new containers may start without their rules")
         .may_hang("it follows Docker's event stream for as long as dockerd runs");
-/// `{"type":["container"],"event":["create","destroy"]}`.
-const CREATION_EVENTS_PATH: &str =
-    "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22destroy%22%5D%7D";
+/// The events that change what the daemon reads in lists of containers. Not the `exec_*` of each health check.
+const LIST_EVENTS: [&str; 9] =
+    ["create", "destroy", "start", "die", "pause", "unpause", "rename", "connect", "disconnect"];
 
 /// Follows dockerd until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
@@ -47,9 +50,12 @@ impl DockerDriver {
     /// Keeps a record for each container, for as long as the stream of events lasts.
     async fn follow_creations(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
         self.known().containers.dockerd = DockerdState::Booting;
-        let mut events = DockerEvents::new(self.api.open(Method::GET, CREATION_EVENTS_PATH, "", Bytes::new()).await?);
+        let filters = json!({ "type": ["container", "network"], "event": LIST_EVENTS });
+        let path = format!("/events?filters={}", encode(&filters.to_string()));
+        let mut events = DockerEvents::new(self.api.open(Method::GET, &path, "", Bytes::new()).await?);
         let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
 
+        self.known().list_schedule.on_dockerd_start(Instant::now());
         self.known().containers.take_list(listed.iter().map(|container| (container.id.clone(), container.kind())));
         self.store_labelled_later();
         let unread = listed.into_iter().filter(ListedContainer::needs_inspection);
@@ -57,11 +63,14 @@ impl DockerDriver {
 
         while let Some(event) = events.next().await {
             let Some(id) = event.container() else { continue };
-            if event.action == "create" {
-                self.note_creation(id, &event.actor.attributes);
-            } else {
-                self.forget_container(&id);
-                self.note_removal(&event.actor.attributes);
+            match event.action.as_str() {
+                "create" => self.note_creation(id, &event.actor.attributes),
+                "destroy" => {
+                    self.forget_container(&id);
+                    self.note_removal(&event.actor.attributes);
+                    self.known().list_schedule.on_change(Instant::now());
+                }
+                _ => self.note_change(&id),
             }
         }
         Ok(())
@@ -74,6 +83,14 @@ impl DockerDriver {
             tokio::spawn(self.clone().find_networks(vec![id.clone()]));
         }
         tokio::spawn(self.clone().learn_settings(vec![id]));
+    }
+
+    /// Has the jobs look at dockerd's lists again, after a container has changed its state, name or networks.
+    fn note_change(&self, id: &ContainerId) {
+        let now = Instant::now();
+        self.known().list_schedule.on_change(now);
+        self.update_record(id, |record| record.networks_poll = NetworksPoll::after_change(now));
+        self.host_ports_changed.notify_one();
     }
 
     fn forget_container(self: &Arc<DockerDriver>, id: &ContainerId) {

@@ -8,7 +8,8 @@ use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
 
 use super::ids::{ContainerId, DockerNetworkId};
-use super::inspect::{ContainerInspect, ContainerListItem};
+use super::inspect::ContainerInspect;
+use super::running_list::RunningContainer;
 use super::state::DockerDriver;
 
 const MAX_CONCURRENT_INSPECTIONS: usize = 8;
@@ -18,14 +19,14 @@ const INSPECTION_SILENCE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl DockerDriver {
     /// Describes those of the `running` containers to our resolver that its answers depend on.
-    pub(super) async fn read_first_names(&self, running: &[ContainerListItem]) {
+    pub(super) async fn read_first_names(&self, running: &[RunningContainer]) {
         let is_ours = |network: &DockerNetworkId| self.find_network(network).is_some();
         let clients: Vec<_> = running.iter().filter(|container| container.networks().any(is_ours)).collect();
         let mut bridges: BTreeSet<&DockerNetworkId> = BTreeSet::new();
         for client in &clients {
             bridges.extend(client.networks().filter(|network| !is_ours(network)));
         }
-        let is_on_bridge = |container: &ContainerListItem| container.networks().any(|id| bridges.contains(id));
+        let is_on_bridge = |container: &RunningContainer| container.networks().any(|id| bridges.contains(id));
 
         // The containers on those bridges are described at one go. A client that came before the `app` on its bridge
         // would get another project's.

@@ -2,23 +2,20 @@
 //! finds the containers from which those ports hide the addresses of IPv6 clients.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::{Id, Protocol};
+use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::policy::is_public;
 
 use super::api::DockerApiError;
 use super::ids::{self, DockerNetworkId};
-use super::inspect::ContainerNetworkSettings;
-use super::reported::own_name;
+use super::running_list::{RunningContainer, RunningList};
 use super::state::DockerDriver;
 use crate::daemon::endpoints::engine::bridge_subnet::GATEWAY_BRIDGE;
 use crate::daemon::monitor::supervisor::Job;
-use crate::engine::containers::nullable;
 use crate::host::error::Error;
 use crate::host::storage::engine_ports::EnginePorts;
 use crate::host::thread_pools::blocking;
@@ -35,30 +32,6 @@ const HOST_PORTS_DELAY_FACTOR: u32 = 4;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct RunningContainer {
-    #[serde(default)]
-    id: String,
-    #[serde(default, deserialize_with = "nullable")]
-    names: Vec<String>,
-    #[serde(default, deserialize_with = "nullable")]
-    network_settings: ContainerNetworkSettings,
-    #[serde(default, deserialize_with = "nullable")]
-    ports: Vec<ListedPort>,
-}
-
-/// A port that is only exposed has no address, and no public port.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ListedPort {
-    #[serde(rename = "IP", default)]
-    ip: String,
-    public_port: Option<u16>,
-    #[serde(rename = "Type")]
-    protocol: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
 struct ListedNetwork {
     id: DockerNetworkId,
     name: String,
@@ -70,23 +43,17 @@ struct ListedNetwork {
 impl RunningContainer {
     /// Whether a port is published at a public IPv6 address, or at all IPv6 addresses.
     fn publishes_for_ipv6(&self) -> bool {
-        let mut addresses = self.ports.iter().filter_map(ListedPort::on_host).map(|(at, _)| at.ip());
+        let mut addresses = self.published_ports().map(|(at, _)| at.ip());
         addresses.any(|ip| ip.is_ipv6() && (ip.is_unspecified() || is_public(ip)))
     }
 }
 
-impl ListedPort {
-    fn on_host(&self) -> Option<(SocketAddr, Protocol)> {
-        Some((SocketAddr::new(self.ip.parse::<IpAddr>().ok()?, self.public_port?), Protocol::named(&self.protocol)?))
-    }
-}
-
 /// Follows dockerd until the runtime shuts down.
-pub(super) async fn run(docker: Arc<DockerDriver>) {
+pub(super) async fn run(docker: Arc<DockerDriver>, running: RunningList) {
     let mut job = docker.control.supervisor.runner(HOST_PORTS_JOB);
     loop {
         let began = Instant::now();
-        job.run(sync_ports(&docker)).await;
+        job.run(sync_ports(&docker, &running)).await;
         let delay = (began.elapsed() * HOST_PORTS_DELAY_FACTOR).min(MAX_HOST_PORTS_DELAY);
 
         loop {
@@ -98,13 +65,13 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
     }
 }
 
-async fn sync_ports(docker: &DockerDriver) -> Result<(), Error> {
-    let listed: Vec<RunningContainer> = match docker.api.get("/containers/json").await {
+async fn sync_ports(docker: &DockerDriver, running: &RunningList) -> Result<(), Error> {
+    let listed = match running.get(docker).await {
         // With `live-restore`, the ports stay open.
         Err(DockerApiError::Away(..)) => return Ok(()),
         listed => listed.map_err(|e| Error::Failed(e.to_string()))?,
     };
-    let ports = listed.iter().flat_map(|container| &container.ports).filter_map(ListedPort::on_host).into_set();
+    let ports = listed.iter().flat_map(RunningContainer::published_ports).into_set();
     let control = docker.control.clone();
     blocking(move || control.open_engine_ports(EnginePorts(ports))).await?;
 
@@ -148,6 +115,5 @@ async fn containers_with_hidden_clients(
         container.network_settings.networks.values().all(|joined| !with_gateway.contains(&joined.network))
     });
 
-    let name = |container: &RunningContainer| own_name(&container.names).unwrap_or(&container.id).to_owned();
-    Ok(candidates.into_iter().map(|(endpoint, container)| (endpoint, name(container))).into_map())
+    Ok(candidates.into_iter().map(|(endpoint, container)| (endpoint, container.name().to_owned())).into_map())
 }

@@ -30,16 +30,6 @@ pub(super) const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct ContainerListItem {
-    pub(super) id: ContainerId,
-    #[serde(default, deserialize_with = "nullable")]
-    names: Vec<String>,
-    #[serde(default, deserialize_with = "nullable")]
-    network_settings: ContainerNetworkSettings,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerInspect {
     pub(super) id: ContainerId,
     pub(super) name: String,
@@ -191,18 +181,6 @@ impl DockerDriver {
             self.expect_links(container);
         }
         inspected
-    }
-}
-
-impl ContainerListItem {
-    /// Legacy links add names of the form `/web/db`.
-    pub(super) fn name(&self) -> &str {
-        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
-        names.find(|name| !name.contains('/')).unwrap_or(&self.id)
-    }
-
-    pub(super) fn networks(&self) -> impl Iterator<Item = &DockerNetworkId> {
-        self.network_settings.networks.values().map(|joined| &joined.network)
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -17,9 +17,10 @@ use tokio::time::sleep;
 use vxmesh_controlplane::compact::CollectBTree;
 
 use super::api::{DockerApi, DockerApiError};
-use super::container_records::ContainerKind;
+use super::container_records::{ContainerKind, NetworksPoll};
 use super::ids::{ContainerId, DockerNetworkId};
 use super::inspect::service_of_label;
+use super::running_list::ListedHostConfig;
 use super::state::DockerDriver;
 use crate::client::encode;
 use crate::engine::containers::nullable;
@@ -32,7 +33,7 @@ pub(super) const ALL_CONTAINERS_PATH: &str = "/containers/json?all=1";
 const JOIN_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// With more ids, all containers are listed, since a URL has a limited length.
 const MAX_FILTERED_IDS: usize = 256;
-/// How often dockerd is asked about the containers that have settings, or are stopped with rules, if there are any.
+/// How often dockerd is asked about the stopped containers that have settings or rules, if there are any.
 const NETWORKS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A long list costs dockerd CPU time, so it is asked for less often.
 const NETWORKS_POLL_INTERVAL_PER_CONTAINER: Duration = Duration::from_millis(50);
@@ -51,15 +52,7 @@ pub(super) struct ListedContainer {
     #[serde(default, deserialize_with = "nullable")]
     network_settings: ListedNetworks,
     #[serde(default, deserialize_with = "nullable")]
-    host_config: ListedNetworkMode,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ListedNetworkMode {
-    /// The network that the container was created on.
-    #[serde(default)]
-    network_mode: String,
+    host_config: ListedHostConfig,
 }
 
 #[derive(Default, Deserialize)]
@@ -213,7 +206,7 @@ impl DockerDriver {
         loop {
             sleep(pause).await;
             let Some(stopped) = self.stopped_with_rules() else { continue };
-            let labelled = self.labelled_ids();
+            let labelled = self.polled_labelled_ids();
             pause = (NETWORKS_POLL_INTERVAL_PER_CONTAINER * (stopped.len() + labelled.len()) as u32)
                 .clamp(NETWORKS_POLL_INTERVAL, MAX_NETWORKS_POLL_INTERVAL);
             self.clone().find_networks(labelled).await;
@@ -234,6 +227,13 @@ impl DockerDriver {
         self.known().containers.ids_where(|record| matches!(record.kind, ContainerKind::Labelled { .. }))
     }
 
+    /// The labelled containers whose networks may change without an event, or have just changed.
+    pub(super) fn polled_labelled_ids(&self) -> Vec<ContainerId> {
+        self.known().containers.ids_where(|record| {
+            matches!(record.kind, ContainerKind::Labelled { .. }) && record.networks_poll != NetworksPoll::Needless
+        })
+    }
+
     /// The ids of dockerd's containers that have rules and no endpoint. `None` until dockerd has listed its containers.
     fn stopped_with_rules(&self) -> Option<Vec<ContainerId>> {
         let all = self.known().containers.listed_ids()?.map(ContainerId::to_string).into_set();
@@ -243,8 +243,12 @@ impl DockerDriver {
 
     /// Updates the networks of these containers with settings. After a failure, dockerd's last answer stays.
     pub(super) async fn find_networks(self: Arc<DockerDriver>, ids: Vec<ContainerId>) {
+        let asked_at = Instant::now();
         for container in list_containers(&self.api, &ids).await.unwrap_or_default() {
             self.note_networks(&container.id, container.next_networks());
+            if container.runs() {
+                self.update_record(&container.id, |record| record.networks_poll.on_running(asked_at));
+            }
         }
     }
 
@@ -255,6 +259,8 @@ impl DockerDriver {
             && known.as_ref() != Some(&networks)
         {
             *known = Some(networks);
+            // Join asks for lists too, and an older answer can overtake a newer one.
+            record.networks_poll = NetworksPoll::after_change(Instant::now());
             self.store_labelled_later();
         }
     }

@@ -30,9 +30,10 @@
 //! | `first_names` | reads those at the daemon's start, beside the restore |
 //! | `events` | reads dockerd's event stream |
 //! | `backend_health` | a container's state as a backend |
-//! | `creations` | follows the creations and removals of containers |
+//! | `creations` | follows the creations and removals of containers, and other changes of dockerd's lists |
 //! | `labelled`, `container_labels` | foresees containers with rules among their labels; applies labels |
 //! | `plain_containers` | recognizes containers without rules at Join, so that they keep Docker's bridge |
+//! | `running_list`, `list_schedule` | the list of running containers that the jobs share; when to fetch a list |
 //! | `reported` | the containers whose labels are compared with what is in force |
 //! | `inspect` | what dockerd reports about one container |
 //! | `unreadable` | containers whose inspection fails |
@@ -70,6 +71,7 @@ mod inspect;
 pub mod install;
 mod ipam;
 mod labelled;
+mod list_schedule;
 mod messages;
 mod network_list;
 mod network_order;
@@ -86,6 +88,7 @@ pub mod relay;
 mod replies;
 mod reported;
 mod revive;
+mod running_list;
 mod sockets;
 mod standalone;
 mod state;
@@ -102,6 +105,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use self::running_list::RunningList;
 use self::state::DockerDriver;
 #[cfg(test)]
 pub(super) use self::swarm::tests::cluster as swarm_testing;
@@ -134,8 +138,9 @@ impl DockerPlugin {
 fn start_jobs(docker: Arc<DockerDriver>) {
     tokio::spawn(creations::run(docker.clone()));
     tokio::spawn(standalone::run(docker.clone()));
-    tokio::spawn(problems::run(docker.clone()));
-    tokio::spawn(host_ports::run(docker.clone()));
+    let running = RunningList::default();
+    tokio::spawn(problems::run(docker.clone(), running.clone()));
+    tokio::spawn(host_ports::run(docker.clone(), running));
     tokio::spawn(revive::run(docker.clone()));
     tokio::spawn(swarm::run(docker));
 }

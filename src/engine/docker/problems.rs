@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use vxmesh_controlplane::compact::CollectBTree;
@@ -10,8 +10,10 @@ use vxmesh_controlplane::tables::{AddressAllocator, Id, listed};
 
 use super::api::DockerApiError;
 use super::ids::{ContainerId, SWARM_DRIVER};
+use super::running_list::{RunningContainer, RunningList};
 use super::state::DockerDriver;
-use super::{context_socket, old_overlays, sockets, unplugged, user_chain};
+use super::unplugged::unplugged;
+use super::{context_socket, old_overlays, sockets, user_chain};
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::monitor::supervisor::Job;
 use crate::engine::declared::LabelComparison;
@@ -61,18 +63,19 @@ impl SwarmNode {
 }
 
 /// Polls until the runtime shuts down.
-pub(super) async fn run(docker: Arc<DockerDriver>) {
+pub(super) async fn run(docker: Arc<DockerDriver>, running: RunningList) {
     let mut job = docker.control.supervisor.runner(CHECK_JOB);
     let mut paused = BTreeMap::new();
     let mut comparison = LabelComparison::default();
     loop {
         job.pause().await;
-        job.run(check(&docker, &mut paused, &mut comparison)).await;
+        job.run(check(&docker, &running, &mut paused, &mut comparison)).await;
     }
 }
 
 async fn check(
     docker: &Arc<DockerDriver>,
+    running: &RunningList,
     paused: &mut BTreeMap<Id, String>,
     comparison: &mut LabelComparison,
 ) -> Result<(), Error> {
@@ -82,9 +85,9 @@ async fn check(
     problems.extend(docker.retry_labels(paused).await);
 
     // A second request to a silent dockerd would only delay the problem that names it.
-    let containers = if is_away { Ok(Vec::new()) } else { docker.reported_containers().await };
-    match containers {
-        Ok(containers) => problems.extend(comparison.compare(&docker.control, &containers)),
+    let listed = if is_away { Ok(Arc::default()) } else { running.get(docker).await };
+    match listed {
+        Ok(listed) => problems.extend(docker.container_problems(&listed, comparison).await),
         Err(e) => problems.extend(unanswered(&e)),
     }
 
@@ -113,8 +116,7 @@ fn unanswered(failure: &DockerApiError) -> Option<ActiveProblem> {
 impl DockerDriver {
     async fn problems(&self) -> Result<Vec<ActiveProblem>, DockerApiError> {
         let swarm = self.swarm().await?;
-        let mut problems = unplugged::problems(self).await?;
-        problems.extend(self.known().name_conflicts.iter().cloned());
+        let mut problems = self.known().name_conflicts.clone();
         if swarm.local_node_state != "active" {
             return Ok(problems);
         }
@@ -134,6 +136,26 @@ impl DockerDriver {
             problems.extend(old_overlays::problems(&self.api, &self.control.all_networks()).await?);
         }
         Ok(problems)
+    }
+
+    /// What is wrong with the `listed` running containers. An old list confirms nothing, so whatever it shows is looked
+    /// for in a new one before it counts.
+    async fn container_problems(
+        &self,
+        listed: &[RunningContainer],
+        comparison: &mut LabelComparison,
+    ) -> Vec<ActiveProblem> {
+        // `status` shows these only after they have lasted for several rounds.
+        let mut problems = unplugged(listed, |network| self.find_network(network).is_some());
+        if !problems.is_empty() {
+            self.known().list_schedule.keep_polling(Instant::now());
+        }
+
+        problems.extend(comparison.compare(&self.control, &self.reported_containers(listed).await));
+        if comparison.has_unconfirmed() {
+            self.known().list_schedule.on_change(Instant::now());
+        }
+        problems
     }
 
     /// Applies labels again that have failed, or have not come since the last call, which has left `paused`. Returns

@@ -2,50 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
 use vxmesh_controlplane::tables::SERVICE_LABEL;
 
-use super::api::DockerApiError;
-use super::ids::{self, ContainerId};
-use super::inspect::{ContainerNetworkSettings, SERVICE_ID_LABEL, is_one_off};
+use super::ids;
+use super::inspect::{SERVICE_ID_LABEL, is_one_off};
+use super::running_list::RunningContainer;
 use super::state::DockerDriver;
-use crate::engine::containers::nullable;
 use crate::engine::declared::{self, ReportedContainer};
 use crate::engine::settings;
 use crate::host::thread_pools::blocking;
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RunningContainer {
-    id: ContainerId,
-    #[serde(default, deserialize_with = "nullable")]
-    names: Vec<String>,
-    /// The list also has containers that are between two restarts.
-    state: String,
-    #[serde(default, deserialize_with = "nullable")]
-    labels: BTreeMap<String, String>,
-    #[serde(default)]
-    host_config: ListedHostConfig,
-    #[serde(default, deserialize_with = "nullable")]
-    network_settings: ContainerNetworkSettings,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ListedHostConfig {
-    network_mode: String,
-}
-
-/// A listed container's own name. It also has a name below each container that links to it, such as `/web/db`.
-pub(super) fn own_name(names: &[String]) -> Option<&str> {
-    names.iter().map(|name| name.trim_start_matches('/')).find(|name| !name.contains('/'))
-}
-
 impl RunningContainer {
-    fn name(&self) -> &str {
-        own_name(&self.names).unwrap_or(&self.id)
-    }
-
     /// The container of `--network container:NAME`, or else this one.
     fn network_owner<'a>(&'a self, all: &'a [RunningContainer]) -> &'a RunningContainer {
         let Some(named) = self.host_config.network_mode.strip_prefix("container:") else { return self };
@@ -69,19 +36,18 @@ impl RunningContainer {
 }
 
 impl DockerDriver {
-    /// Lists Docker's running containers that have labels of vxmesh, with their network interfaces (endpoints). The
+    /// Those of the `listed` containers that have labels of vxmesh, with their network interfaces (endpoints). The
     /// caller compares what the labels ask for with what is in force, and reports differences.
-    pub(super) async fn reported_containers(&self) -> Result<Vec<ReportedContainer>, DockerApiError> {
-        let listed: Vec<RunningContainer> = self.api.get("/containers/json").await?;
+    pub(super) async fn reported_containers(&self, listed: &[RunningContainer]) -> Vec<ReportedContainer> {
         let mut reported = Vec::new();
 
-        for container in &listed {
+        for container in listed {
             let labels = container.compared_labels();
             // Docker also lists a container that is between two restarts, although it does not run.
-            if labels.is_empty() || container.state == "restarting" {
+            if labels.is_empty() || container.is_restarting() {
                 continue;
             }
-            let mut described = self.describe_listed(container, labels, &listed);
+            let mut described = self.describe_listed(container, labels, listed);
 
             // A container without an endpoint in Docker's list may still have one from vxmesh's `attach` command, which
             // the caller finds by the network namespace. Inspect no others: that blocks while one starts or stops.
@@ -93,7 +59,7 @@ impl DockerDriver {
             }
             reported.push(described);
         }
-        Ok(reported)
+        reported
     }
 
     /// What Docker's list of `all` running containers says about `container`, which is everything but its namespace.

@@ -38,9 +38,13 @@ struct ExitedContainer {
     labels: BTreeMap<String, String>,
 }
 
-/// When each exited container is looked at next.
 #[derive(Default)]
-struct RevivalSchedule(BTreeMap<ContainerId, (Instant, Backoff)>);
+struct RevivalSchedule {
+    /// When each exited container is looked at next.
+    containers: BTreeMap<ContainerId, (Instant, Backoff)>,
+    /// When dockerd was asked for them.
+    listed_at: Option<Instant>,
+}
 
 /// Runs until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
@@ -48,7 +52,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
     let mut schedule = RevivalSchedule::default();
     loop {
         tokio::select! {
-            () = docker.reconnected.notified() => schedule.0.clear(),
+            () = docker.reconnected.notified() => schedule = RevivalSchedule::default(),
             () = job.pause() => {}
         }
         job.run(async { schedule.round(&docker, Instant::now()).await.or_else(DockerApiError::unless_away) }).await;
@@ -60,19 +64,24 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
 
 impl RevivalSchedule {
     fn next(&self) -> Option<Instant> {
-        self.0.values().map(|(due, _)| *due).min()
+        self.containers.values().map(|(due, _)| *due).min()
     }
 
     /// Looks at the exited containers that are due, the longest waiting first, and starts those that dockerd has given
     /// up.
     async fn round(&mut self, docker: &DockerDriver, now: Instant) -> Result<(), DockerApiError> {
-        let exited: Vec<ExitedContainer> = docker.api.get(EXITED_CONTAINERS_PATH).await?;
-        self.set_containers(exited, now);
-        for id in docker.given_up_containers().iter().filter(|id| !self.0.contains_key(id)) {
+        // A container that was given up changes its state without an event if a start fails.
+        let has_given_up = !docker.given_up_containers().is_empty();
+        if has_given_up || !self.listed_at.is_some_and(|at| docker.is_list_current(at)) {
+            let asked_at = Instant::now();
+            self.set_containers(docker.api.get(EXITED_CONTAINERS_PATH).await?, now);
+            self.listed_at = Some(asked_at);
+        }
+        for id in docker.given_up_containers().iter().filter(|id| !self.containers.contains_key(id)) {
             docker.set_restart_problem(id, None);
         }
 
-        let mut due: Vec<_> = self.0.iter_mut().filter(|(_, (due, _))| *due <= now).collect();
+        let mut due: Vec<_> = self.containers.iter_mut().filter(|(_, (due, _))| *due <= now).collect();
         due.order_by_key(|(_, (due, _))| *due);
 
         let attempts = due.into_iter().take(MAX_REVIVALS_PER_ROUND).map(async |(id, (due, backoff))| {
@@ -87,12 +96,12 @@ impl RevivalSchedule {
 
     /// Replaces the list of containers. Known ones keep their times, and new ones are due at once.
     fn set_containers(&mut self, exited: Vec<ExitedContainer>, now: Instant) {
-        let before = std::mem::take(&mut self.0);
+        let before = std::mem::take(&mut self.containers);
         for ExitedContainer { id, labels } in exited {
             // Swarm replaces its tasks itself.
             if !labels.contains_key(SERVICE_ID_LABEL) {
                 let times = before.get(&id).copied().unwrap_or((now, REVIVAL_BACKOFF));
-                self.0.insert(id, times);
+                self.containers.insert(id, times);
             }
         }
     }

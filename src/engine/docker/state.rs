@@ -13,6 +13,7 @@ use vxmesh_controlplane::tables::{Id, NetworkRecord, NewNetwork};
 use super::api::DockerApi;
 use super::container_records::{ContainerRecord, DockerContainers};
 use super::ids::{ContainerId, DockerNetworkId};
+use super::list_schedule::ListSchedule;
 use super::messages::DriverEndpointInterface;
 use super::network_settings::NetworkSettings;
 use super::pending_pools::PendingPools;
@@ -73,6 +74,7 @@ pub(super) struct DockerDriverState {
     pub(super) socket_mounters: BTreeMap<u32, String>,
     pub(super) undone_chmod: Option<UndoneChmod>,
     pub(super) containers: DockerContainers,
+    pub(super) list_schedule: ListSchedule,
     /// The endpoints whose containers have got a stop signal, and may still be shutting down.
     pub(super) stopping: BTreeSet<Id>,
     /// Why sockets are missing.
@@ -143,6 +145,12 @@ impl DockerDriver {
 
     pub(super) fn known(&self) -> MutexGuard<'_, DockerDriverState> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a list of containers from `asked_at` may still be used. Never while events could be missed.
+    pub(super) fn is_list_current(&self, asked_at: Instant) -> bool {
+        let known = self.known();
+        known.containers.are_listed() && known.list_schedule.is_current(asked_at, Instant::now())
     }
 
     /// Changes a container's record, unless the container has been removed meanwhile.

@@ -3,6 +3,7 @@
 mod bridge_subnet;
 mod compose_edits;
 mod compose_seeds;
+mod costs;
 mod ipam;
 mod life;
 mod losses;

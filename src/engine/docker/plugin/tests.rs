@@ -7,7 +7,7 @@ use vxmesh_controlplane::tables::COMPOSE_PROJECT_LABEL;
 use vxmesh_datapath::core::policy::{Action, Direction, RuleSpec, Subject};
 
 use super::*;
-use crate::engine::docker::container_records::{ContainerKind, DockerdState};
+use crate::engine::docker::container_records::{ContainerKind, DockerdState, NetworksPoll};
 use crate::engine::docker::ids::ContainerId;
 
 /// That of the network `shop`, which the cluster has, and dockerd lacks.
@@ -470,6 +470,34 @@ async fn an_inspection_that_ends_after_its_containers_removal_leaves_no_row() {
         host.docker.known().containers.remove(&ContainerId::new("job"));
         host.docker.remember_if_plain(&inspected);
         assert_eq!(stored_rows(), 0);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_labelled_container_is_polled_unless_it_runs_and_its_last_change_has_been_read() {
+    with_host(|host| {
+        let id = ContainerId::new("app");
+        host.add_record("app", ContainerKind::Labelled { networks: Some(["back".to_owned()].into()) });
+        let is_polled_after = |state: &str, network: &str| {
+            let listed = json!({ "Id": "app", "State": state, "NetworkSettings": { "Networks": { network: {} } } });
+            host.lists.lock().unwrap().containers = vec![listed];
+            tokio::runtime::Handle::current().block_on(host.docker.clone().find_networks(vec![id.clone()]));
+            !host.docker.polled_labelled_ids().is_empty()
+        };
+
+        assert!(is_polled_after("exited", "back"));
+        assert!(is_polled_after("restarting", "back"));
+        assert!(!is_polled_after("running", "back"));
+        assert!(is_polled_after("running", "front"));
+
+        // In the future, so that a slow machine does not outlast it.
+        let event = NetworksPoll::after_change(Instant::now() + Duration::from_secs(3600));
+        host.docker.update_record(&id, |record| record.networks_poll = event);
+        assert!(is_polled_after("running", "front"));
+
+        host.docker.update_record(&id, |record| record.networks_poll = NetworksPoll::NeededUntil(Instant::now()));
+        assert!(!is_polled_after("running", "front"));
     })
     .await;
 }

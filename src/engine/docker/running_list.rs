@@ -1,0 +1,154 @@
+//! dockerd's list of the running containers, which the periodic jobs share.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
+
+use serde::Deserialize;
+use tokio::sync::OnceCell;
+use vxmesh_controlplane::tables::Protocol;
+
+use super::api::DockerApiError;
+use super::ids::{ContainerId, DockerNetworkId};
+use super::inspect::ContainerNetworkSettings;
+use super::state::DockerDriver;
+use crate::engine::containers::nullable;
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct RunningContainer {
+    pub(super) id: ContainerId,
+    #[serde(deserialize_with = "nullable")]
+    names: Vec<String>,
+    /// The list also has containers that are paused, or between two restarts.
+    pub(super) state: String,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) host_config: ListedHostConfig,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) network_settings: ContainerNetworkSettings,
+    #[serde(deserialize_with = "nullable")]
+    ports: Vec<ListedPort>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct ListedHostConfig {
+    /// The network that the container was created on, or `container:NAME`.
+    pub(super) network_mode: String,
+}
+
+/// A port that is only exposed has no address, and no public port.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedPort {
+    #[serde(rename = "IP", default)]
+    ip: String,
+    public_port: Option<u16>,
+    #[serde(rename = "Type")]
+    protocol: String,
+}
+
+impl RunningContainer {
+    /// Its own name. It also has one below each container that links to it, such as `/web/db`.
+    pub(super) fn name(&self) -> &str {
+        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
+        names.find(|name| !name.contains('/')).unwrap_or(&self.id)
+    }
+
+    pub(super) fn networks(&self) -> impl Iterator<Item = &DockerNetworkId> {
+        self.network_settings.networks.values().map(|joined| &joined.network)
+    }
+
+    pub(super) fn is_restarting(&self) -> bool {
+        self.state == "restarting"
+    }
+
+    /// The host's sockets at which Docker publishes its ports.
+    pub(super) fn published_ports(&self) -> impl Iterator<Item = (SocketAddr, Protocol)> {
+        self.ports.iter().filter_map(|port| {
+            let at = SocketAddr::new(port.ip.parse::<IpAddr>().ok()?, port.public_port?);
+            Some((at, Protocol::named(&port.protocol)?))
+        })
+    }
+}
+
+impl DockerDriver {
+    /// Asks dockerd for a new list. A periodic job uses [`RunningList`] instead.
+    pub(super) async fn running_containers(&self) -> Result<Vec<RunningContainer>, DockerApiError> {
+        self.api.get("/containers/json").await
+    }
+}
+
+/// One request for the list.
+struct ListRequest {
+    asked_at: Instant,
+    answer: OnceCell<Arc<[RunningContainer]>>,
+}
+
+impl ListRequest {
+    fn has_restarting(&self) -> bool {
+        self.answer.get().is_some_and(|listed| listed.iter().any(RunningContainer::is_restarting))
+    }
+}
+
+/// The last request. Jobs that want the list while it is under way wait for the same answer.
+#[derive(Clone, Default)]
+pub(super) struct RunningList(Arc<Mutex<Option<Arc<ListRequest>>>>);
+
+impl RunningList {
+    /// The running containers. Asks dockerd only if the last list is no longer current.
+    pub(super) async fn get(&self, docker: &DockerDriver) -> Result<Arc<[RunningContainer]>, DockerApiError> {
+        let (request, had_restarting) = {
+            let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let had_restarting = last.as_ref().is_some_and(|request| request.has_restarting());
+            last.take_if(|request| !docker.is_list_current(request.asked_at));
+            let new = || Arc::new(ListRequest { asked_at: Instant::now(), answer: OnceCell::new() });
+            (last.get_or_insert_with(new).clone(), had_restarting)
+        };
+
+        let fetch = async || docker.running_containers().await.map(Arc::from);
+        let listed = request.answer.get_or_try_init(fetch).await?.clone();
+
+        // If a restart fails, dockerd gives the container up without an event. It is then among the exited ones.
+        if had_restarting || request.has_restarting() {
+            docker.known().list_schedule.keep_polling(Instant::now());
+        }
+        Ok(listed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use axum::Router;
+
+    use super::*;
+    use crate::engine::docker::testing::driver_with_dockerd;
+
+    #[tokio::test]
+    async fn jobs_share_a_list_until_an_event_but_only_while_events_can_come() {
+        static REQUESTS: AtomicUsize = AtomicUsize::new(0);
+        let dockerd = Router::new().fallback(async |uri: axum::http::Uri| {
+            REQUESTS.fetch_add(usize::from(uri.path().ends_with("/containers/json")), Relaxed);
+            "[]"
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let (docker, list) = (driver_with_dockerd(dir.path(), dockerd), RunningList::default());
+        let requests_of_two_jobs = async || {
+            let (first, second) = tokio::join!(list.get(&docker), list.get(&docker));
+            assert!(first.is_ok() && second.is_ok());
+            REQUESTS.swap(0, Relaxed)
+        };
+
+        assert_eq!(requests_of_two_jobs().await, 2);
+
+        docker.known().containers.take_list([]);
+        assert_eq!(requests_of_two_jobs().await, 0);
+
+        docker.known().list_schedule.on_change(Instant::now());
+        assert_eq!(requests_of_two_jobs().await, 1);
+    }
+}
