@@ -3,11 +3,12 @@
 //! Each field takes all values of its Go type: an `int` has 64 bits and a sign, and a map or a slice may be `null`. One
 //! value that does not fit would make the whole container unreadable.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
 use vxmesh_controlplane::tables::{SERVICE_LABEL, check_service_name};
 
@@ -141,7 +142,7 @@ pub(super) struct DockerEndpointSettings {
     pub(super) aliases: Option<Vec<String>>,
     /// `TARGET` or `TARGET:ALIAS`.
     #[serde(default, deserialize_with = "nullable")]
-    pub(super) links: Vec<String>,
+    links: Vec<String>,
     #[serde(rename = "DNSNames")]
     pub(super) names: Option<Vec<String>>,
     #[serde(default, deserialize_with = "nullable")]
@@ -181,6 +182,37 @@ impl DockerDriver {
             self.expect_links(container);
         }
         inspected
+    }
+
+    /// Tells our resolver the aliases of a container's links. Each container is inspected at its creation, so they are
+    /// known by its first query, which comes before its description.
+    fn expect_links(&self, container: &ContainerInspect) {
+        let networks = container.network_settings.networks.values();
+        let aliases: BTreeSet<String> = networks.flat_map(|settings| settings.link_targets().into_keys()).into_set();
+        let has_links = !aliases.is_empty();
+        self.update_record(&container.id, |record| record.link_aliases = aliases);
+
+        // A removed container's alias stays until the next container with links. It only delays a first query.
+        if has_links {
+            let all = self.known().containers.records().flat_map(|it| it.link_aliases.iter().cloned()).into_set();
+            self.control.engine_names().expect_links(all);
+        }
+    }
+}
+
+impl DockerEndpointSettings {
+    /// The targets of the container's links on this network, by their aliases, in lower case. Of two links with one
+    /// alias, Docker takes the later.
+    pub(super) fn link_targets(&self) -> BTreeMap<String, String> {
+        let mut targets = BTreeMap::new();
+        for link in &self.links {
+            let link = link.to_ascii_lowercase();
+            let (target, alias) = link.split_once(':').unwrap_or((&link, &link));
+            // A tool that copies the `HostConfig` of an older container writes `/db:/web/alias`.
+            let alias = alias.rsplit_once('/').map_or(alias, |(_, last)| last);
+            targets.insert(alias.to_owned(), target.trim_start_matches('/').to_owned());
+        }
+        targets
     }
 }
 
@@ -246,11 +278,13 @@ mod tests {
     #[test]
     fn each_number_has_the_range_of_its_go_type() {
         for number in [i64::MIN, i64::MAX] {
+            let health = json!({ "Status": "healthy", "FailingStreak": number });
+            let endpoint = json!({ "NetworkID": "2", "EndpointID": "3", "GwPriority": number });
             let inspected = json!({
                 "Id": "1", "Name": "/web", "HostConfig": null, "Mounts": null,
-                "State": { "Running": true, "Pid": number, "Health": { "Status": "healthy", "FailingStreak": number } },
+                "State": { "Running": true, "Pid": number, "Health": health },
                 "Config": { "StopTimeout": number, "Healthcheck": { "Retries": number } },
-                "NetworkSettings": { "Networks": { "a": { "NetworkID": "2", "EndpointID": "3", "GwPriority": number } } },
+                "NetworkSettings": { "Networks": { "a": endpoint } },
             });
             let container: ContainerInspect = serde_json::from_value(inspected).unwrap();
             assert_eq!(container.reported_health(), ReportedHealth::Healthy);

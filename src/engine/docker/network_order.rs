@@ -2,7 +2,6 @@
 //! its links.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -53,7 +52,7 @@ impl DockerDriver {
                 endpoint: ids::endpoint(&settings.endpoint),
                 dns_names: if is_ours { Vec::new() } else { dns_names(container, name, settings) },
                 addresses: [&settings.ipv4, &settings.ipv6].into_iter().filter_map(|ip| ip.parse().ok()).collect(),
-                links: links(settings),
+                links: settings.link_targets(),
             });
         }
 
@@ -63,21 +62,6 @@ impl DockerDriver {
         });
         let name = container.name.trim_start_matches('/').to_owned();
         self.control.engine_names().describe(EngineContainer { id: container.id.to_string(), name, service, networks });
-    }
-
-    /// Tells our resolver the aliases of a container's links. Each container is inspected at its creation, so they are
-    /// known by its first query, which comes before its description.
-    pub(super) fn expect_links(&self, container: &ContainerInspect) {
-        let networks = container.network_settings.networks.values();
-        let aliases: BTreeSet<String> = networks.flat_map(|settings| links(settings).into_keys()).into_set();
-        let has_links = !aliases.is_empty();
-        self.update_record(&container.id, |record| record.link_aliases = aliases);
-
-        // The alias of a removed container stays until then, and only makes a first query wait a moment.
-        if has_links {
-            let all = self.known().containers.records().flat_map(|it| it.link_aliases.iter().cloned()).into_set();
-            self.control.engine_names().expect_links(all);
-        }
     }
 
     /// Finds out which of a container's networks are internal, if it runs both on ours and on Docker's own.
@@ -119,20 +103,6 @@ fn dns_names(container: &ContainerInspect, network: &str, settings: &DockerEndpo
         None => names.extend(Some(name).filter(|name| !may_be_generated(name))),
     }
     names.into_iter().map(str::to_ascii_lowercase).into_set().into_iter().collect()
-}
-
-/// The targets of a container's links on one network, by their aliases, in lower case. Of two links with one alias,
-/// Docker takes the later.
-fn links(settings: &DockerEndpointSettings) -> BTreeMap<String, String> {
-    let mut links = BTreeMap::new();
-    for link in &settings.links {
-        let link = link.to_ascii_lowercase();
-        let (target, alias) = link.split_once(':').unwrap_or((&link, &link));
-        // A tool that copies the `HostConfig` of an older container writes `/db:/web/alias`.
-        let alias = alias.rsplit_once('/').map_or(alias, |(_, last)| last);
-        links.insert(alias.to_owned(), target.trim_start_matches('/').to_owned());
-    }
-    links
 }
 
 /// Whether a container's name has the form of `eager_tesla` or `eager_tesla7`. dockerd does not tell who has chosen it.
@@ -187,7 +157,7 @@ mod tests {
 
     #[test]
     fn links_are_read_in_all_of_dockers_forms() {
-        let found = links(&settings(json!({ "Links": ["Cache", "db-1:db", "db-2:DB", "/old:/web/legacy"] })));
+        let found = settings(json!({ "Links": ["Cache", "db-1:db", "db-2:DB", "/old:/web/legacy"] })).link_targets();
         assert_eq!(json!(found), json!({ "cache": "cache", "db": "db-2", "legacy": "old" }));
     }
 

@@ -234,8 +234,9 @@ impl EngineNames {
         false
     }
 
-    /// Whether the links, or [`EngineNames::comes_first`], cannot be told yet. A container's process starts before dockerd describes
-    /// it, and nginx keeps the first address that it gets. After a restart of the daemon, no container is described.
+    /// Whether the links, or [`EngineNames::comes_first`], cannot be told yet. A container's process starts before
+    /// dockerd describes it, and nginx keeps the first address that it gets. After a restart of the daemon, no
+    /// container is described.
     pub(super) fn is_undecided(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
         self.lacks_description(&self.described.borrow(), sandbox, query)
     }
