@@ -10,6 +10,7 @@ use vxmesh_controlplane::node::NeighbourEffect;
 /// What is known when a container joins a network. *Settings* are rules, a rate limit or a service.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct JoinFacts {
+    /// Replies to the clients of a Swarm service would leave through the bridge.
     pub(super) is_swarm_network: bool,
     /// The kernel has no bridges, or dockerd's configuration disables them.
     pub(super) host_lacks_docker0: bool,
@@ -23,7 +24,8 @@ pub(super) struct JoinFacts {
     /// Some container of this host that joins this network has settings among its labels or from an earlier run, or a
     /// service on the network has rules. The joining container may be that one.
     pub(super) some_neighbour_has_settings: bool,
-    /// Its cgroup has shown which container joins, and that one has no settings: see [`super::plain_containers`].
+    /// Its cgroup has shown which container joins, and that one has no settings. That needs Docker 28 and a daemon
+    /// that sees the host's processes: see [`super::plain_containers`].
     pub(super) is_identified_as_plain: bool,
 }
 
@@ -33,7 +35,7 @@ pub(super) enum BridgeDecision {
     /// A neighbour has settings, but this container has none.
     GivenBesideNeighbour,
     /// The container has settings, or a rule by label may give it some.
-    WithheldForRules,
+    WithheldForSettings,
     /// The container cannot be told from a neighbour with settings.
     WithheldInDoubt,
     /// No container of this network can have the bridge on this host.
@@ -41,12 +43,12 @@ pub(super) enum BridgeDecision {
 }
 
 impl JoinFacts {
-    /// Who gets the bridge.
+    /// Who gets the bridge. Docker asks only at a Join, so a running container keeps what it has got.
     pub(super) fn decide_bridge(&self) -> BridgeDecision {
-        if self.has_rules() {
-            return BridgeDecision::WithheldForRules;
+        if self.container_has_settings || self.network_has_rules || self.some_rule_selects_by_label {
+            return BridgeDecision::WithheldForSettings;
         }
-        if !self.has_bridge() || self.overlaps_bridge {
+        if self.is_swarm_network || self.host_lacks_docker0 || self.overlaps_bridge {
             return BridgeDecision::Unavailable;
         }
 
@@ -55,16 +57,6 @@ impl JoinFacts {
             (true, true) => BridgeDecision::GivenBesideNeighbour,
             (true, false) => BridgeDecision::WithheldInDoubt,
         }
-    }
-
-    /// Whether the container counts as one with settings, whichever it is.
-    pub(super) fn has_rules(&self) -> bool {
-        self.some_rule_selects_by_label || self.network_has_rules || self.container_has_settings
-    }
-
-    /// Whether Docker has a bridge to give. Never in a swarm: replies to a service's clients would leave through it.
-    pub(super) fn has_bridge(&self) -> bool {
-        !self.is_swarm_network && !self.host_lacks_docker0
     }
 
     /// Whether the container's traffic must wait until dockerd has described it, because its labels may bring rules.
@@ -83,7 +75,7 @@ impl BridgeDecision {
         match self {
             BridgeDecision::GivenBesideNeighbour => NeighbourEffect::KeptBridge,
             BridgeDecision::WithheldInDoubt => NeighbourEffect::MayHaveLostBridge,
-            BridgeDecision::Given | BridgeDecision::WithheldForRules | BridgeDecision::Unavailable => {
+            BridgeDecision::Given | BridgeDecision::WithheldForSettings | BridgeDecision::Unavailable => {
                 NeighbourEffect::None
             }
         }
@@ -92,7 +84,7 @@ impl BridgeDecision {
 
 #[cfg(test)]
 mod tests {
-    use super::BridgeDecision::{Given, GivenBesideNeighbour, Unavailable, WithheldForRules, WithheldInDoubt};
+    use super::BridgeDecision::{Given, GivenBesideNeighbour, Unavailable, WithheldForSettings, WithheldInDoubt};
     use super::*;
 
     /// The cases of docs/reference/docker-bridge.md.
@@ -109,22 +101,22 @@ mod tests {
             (
                 "a container with a driver-opt",
                 JoinFacts { container_has_settings: true, ..alone },
-                WithheldForRules,
+                WithheldForSettings,
                 runs,
             ),
             ("a plain neighbour, with Docker 28", identified, GivenBesideNeighbour, runs),
             ("a plain neighbour that cannot be identified", unidentified, WithheldInDoubt, waits),
-            ("the network has rules", JoinFacts { network_has_rules: true, ..alone }, WithheldForRules, runs),
+            ("the network has rules", JoinFacts { network_has_rules: true, ..alone }, WithheldForSettings, runs),
             (
                 "and a label may add more",
                 JoinFacts { network_has_rules: true, ..unidentified },
-                WithheldForRules,
+                WithheldForSettings,
                 waits,
             ),
             (
                 "a rule selects by label",
                 JoinFacts { some_rule_selects_by_label: true, ..alone },
-                WithheldForRules,
+                WithheldForSettings,
                 waits,
             ),
             (

@@ -38,11 +38,12 @@ pub(super) enum ServiceLabel {
 }
 
 impl DockerDriver {
-    /// Sets an endpoint's labels, rules and rate, and ends its pause.
+    /// Applies a container's labels to its endpoint, which lets its traffic flow. If they are refused, pauses the
+    /// endpoint instead. Records the refusal, or a label that was left out, for `status`.
     pub(super) async fn apply_labels(&self, container: &ContainerInspect, network: Id, endpoint: Id) {
         let name = container.name.trim_start_matches('/');
         let problem = match self.try_labels(container, network, endpoint).await {
-            Ok(note) => note,
+            Ok(label_left_out) => label_left_out,
             Err(why) => {
                 let control = self.control.clone();
                 if let Err(e) = blocking(move || control.pause_for_labels(&endpoint)).await {

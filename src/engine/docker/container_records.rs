@@ -19,7 +19,7 @@ pub(super) struct DockerContainers {
     records: BTreeMap<ContainerId, ContainerRecord>,
     /// The networks of the stopped containers that have rules, as dockerd has last listed them. After the daemon's
     /// start, those of the labelled containers are among them, since both are stored as one list.
-    pub(super) parked_networks: BTreeSet<String>,
+    pub(super) networks_of_stopped_with_rules: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -107,6 +107,12 @@ impl NetworksPoll {
     }
 }
 
+impl ContainerRecord {
+    fn image_is_known_to_lack_service_label(&self) -> bool {
+        self.has_own_service_label || self.image_labels.as_ref().is_some_and(|keys| !keys.contains(SERVICE_LABEL))
+    }
+}
+
 impl ContainerKind {
     /// `None` unless the container is plain.
     pub(super) fn plain_networks(&self) -> Option<&BTreeSet<String>> {
@@ -115,7 +121,7 @@ impl ContainerKind {
 }
 
 impl DockerContainers {
-    /// What the previous daemon has stored.
+    /// The records as the previous daemon has stored them, with [`DockerContainers::to_stored`].
     pub(super) fn restore(stored: StoredLabels) -> DockerContainers {
         let mut records: BTreeMap<ContainerId, ContainerRecord> = BTreeMap::new();
         for id in stored.own_service_labels {
@@ -127,15 +133,18 @@ impl DockerContainers {
         for (id, keys) in stored.image_labels {
             records.entry(ContainerId::new(id)).or_default().image_labels = Some(keys);
         }
-        DockerContainers { dockerd: DockerdState::Away, records, parked_networks: stored.networks }
+        DockerContainers { dockerd: DockerdState::Away, records, networks_of_stopped_with_rules: stored.networks }
     }
 
+    /// What the next daemon must know before dockerd answers: which containers are plain, which networks have a
+    /// container with settings, and which labels come from images.
     pub(super) fn to_stored(&self) -> StoredLabels {
-        let mut stored = StoredLabels { networks: self.parked_networks.clone(), ..StoredLabels::default() };
+        let mut stored =
+            StoredLabels { networks: self.networks_of_stopped_with_rules.clone(), ..StoredLabels::default() };
         for (id, record) in &self.records {
             match &record.kind {
                 ContainerKind::Plain { networks } => {
-                    _ = stored.plain_containers.insert(id.to_string(), networks.clone())
+                    stored.plain_containers.insert(id.to_string(), networks.clone());
                 }
                 ContainerKind::Labelled { networks } => stored.networks.extend(networks.iter().flatten().cloned()),
                 ContainerKind::Unknown => {}
@@ -144,17 +153,17 @@ impl DockerContainers {
             if let Some(keys) = &record.image_labels {
                 stored.image_labels.insert(id.to_string(), keys.clone());
             }
-            // After a downgrade, 0.8 needs this list to keep a backend whose image is gone.
-            let inherits_no_service = record.image_labels.as_ref().is_some_and(|keys| !keys.contains(SERVICE_LABEL));
-            if inherits_no_service || record.has_own_service_label {
+            // For a downgrade: once an image is gone, 0.8 trusts a container's service label only if it is listed here.
+            if record.image_is_known_to_lack_service_label() {
                 stored.own_service_labels.insert(id.to_string());
             }
         }
         stored
     }
 
-    /// Takes dockerd's list of all containers, each with what its labels show. All others have been removed.
-    pub(super) fn take_list(&mut self, listed: impl IntoIterator<Item = (ContainerId, ContainerKind)>) {
+    /// Makes the records match dockerd's list of all containers, each `listed` with the kind that its labels show. The
+    /// record of a container that is not listed is dropped.
+    pub(super) fn match_list(&mut self, listed: impl IntoIterator<Item = (ContainerId, ContainerKind)>) {
         let mut before = std::mem::take(&mut self.records);
         for (id, kind) in listed {
             let mut record = before.remove(&id).unwrap_or_default();

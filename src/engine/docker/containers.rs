@@ -55,6 +55,8 @@ pub(super) async fn run(docker: Arc<DockerDriver>, mut is_restored: watch::Recei
 }
 
 impl DockerDriver {
+    /// Describes the running containers, and then handles dockerd's events until their stream ends. While the daemon
+    /// restores its sandboxes, until `is_restored`, it only reads the containers' names and queues the events.
     async fn follow_events(
         self: &Arc<DockerDriver>,
         is_restored: &mut watch::Receiver<bool>,
@@ -72,7 +74,7 @@ impl DockerDriver {
             }
             // What follows changes endpoints and rules, which the restore must find as they were stored.
             if is_restored.wait_for(|is_restored| *is_restored).await.is_ok() {
-                self.take_list(running).await;
+                self.catch_up(running).await;
                 let (readable, readable_queue) = mpsc::channel(1);
                 tokio::join!(self.take_events(queue, readable_queue), self.retry_inspections(readable));
             }
@@ -81,8 +83,10 @@ impl DockerDriver {
         Ok(())
     }
 
-    /// Describes the `running` containers, and wakes the tasks that have missed events too.
-    async fn take_list(self: &Arc<DockerDriver>, running: Vec<RunningContainer>) {
+    /// Catches up on the events that were missed without a connection to dockerd: brings each `running` container up to
+    /// date, and wakes the other tasks that depend on events.
+    async fn catch_up(self: &Arc<DockerDriver>, running: Vec<RunningContainer>) {
+        // Following a container sets this again, if it still applies.
         for record in self.known().containers.records_mut() {
             record.is_polled_backend = false;
         }

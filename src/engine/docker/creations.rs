@@ -49,6 +49,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
 impl DockerDriver {
     /// Keeps a record for each container, for as long as the stream of events lasts.
     async fn follow_creations(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
+        // A dockerd that is starting accepts these requests, but answers only after it has started its containers.
         self.known().containers.dockerd = DockerdState::Booting;
         let filters = json!({ "type": ["container", "network"], "event": LIST_EVENTS });
         let path = format!("/events?filters={}", encode(&filters.to_string()));
@@ -56,7 +57,7 @@ impl DockerDriver {
         let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
 
         self.known().list_schedule.on_dockerd_start(Instant::now());
-        self.known().containers.take_list(listed.iter().map(|container| (container.id.clone(), container.kind())));
+        self.known().containers.match_list(listed.iter().map(|container| (container.id.clone(), container.kind())));
         self.store_labelled_later();
         let unread = listed.into_iter().filter(ListedContainer::needs_inspection);
         tokio::spawn(self.clone().learn_settings(unread.map(|container| container.id).collect()));

@@ -18,7 +18,8 @@ const MAX_CONCURRENT_INSPECTIONS: usize = 8;
 const INSPECTION_SILENCE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl DockerDriver {
-    /// Describes those of the `running` containers to our resolver that its answers depend on.
+    /// Describes to our resolver the `running` containers that its answers depend on: its clients, which are on our
+    /// networks, and all containers on those clients' Docker bridges, whose names may come before ours.
     pub(super) async fn read_first_names(&self, running: &[RunningContainer]) {
         let is_ours = |network: &DockerNetworkId| self.find_network(network).is_some();
         let clients: Vec<_> = running.iter().filter(|container| container.networks().any(is_ours)).collect();
@@ -28,8 +29,8 @@ impl DockerDriver {
         }
         let is_on_bridge = |container: &RunningContainer| container.networks().any(|id| bridges.contains(id));
 
-        // The containers on those bridges are described at one go. A client that came before the `app` on its bridge
-        // would get another project's.
+        // Inspect all containers on those bridges before describing any. A description ends a client's wait, and if the
+        // `app` on its bridge were still unknown, it would get another project's `app`.
         let on_bridges = running.iter().filter(|container| is_on_bridge(container)).map(|it| it.id.clone()).collect();
         let mut inspected = Vec::new();
         self.inspect_each(on_bridges, |container| inspected.push(container)).await;
@@ -40,12 +41,13 @@ impl DockerDriver {
             self.describe_in_known_order(container);
         }
 
+        // The other clients depend on no one else's description.
         let others = clients.iter().filter(|container| !is_on_bridge(container)).map(|it| it.id.clone()).collect();
         self.inspect_each(others, |container| self.describe_in_known_order(&container)).await;
     }
 
-    /// Passes on each container that can be inspected, until dockerd falls silent. The rest is tried again after the
-    /// restore.
+    /// Inspects several containers at a time, and calls `take` with each answer. Skips failures, and stops if dockerd
+    /// falls silent. Little is lost: the job of the events inspects all running containers again, a moment later.
     async fn inspect_each(&self, ids: Vec<ContainerId>, mut take: impl FnMut(ContainerInspect)) {
         let inspections = stream::iter(ids).map(|id| async move { self.container(&id).await });
         let mut answers = inspections.buffer_unordered(MAX_CONCURRENT_INSPECTIONS);

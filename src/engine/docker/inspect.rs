@@ -169,10 +169,10 @@ pub(super) fn service_of_label(labels: &BTreeMap<String, String>) -> Option<&Str
 }
 
 impl DockerDriver {
-    /// Inspects a container, and makes sure that it has a record for what the caller learns.
+    /// Inspects a container. Also gives it a record if it has none, so that the caller can keep what it learns.
     pub(super) async fn container(&self, id: &ContainerId) -> Result<ContainerInspect, DockerApiError> {
-        // The event of its creation may still be on its way. A record that came after the answer could come after the
-        // container's removal too, and would then stay for ever.
+        // Add the record before asking. One added after the answer could miss the event of the container's removal, and
+        // would then stay for ever.
         let is_new = self.known().containers.add(id);
         let inspected = self.api.get(&format!("/containers/{id}/json")).await;
         if is_new && matches!(inspected, Err(DockerApiError::Refused(404, _))) {

@@ -123,9 +123,11 @@ async fn list_containers(api: &DockerApi, ids: &[ContainerId]) -> Result<Vec<Lis
 }
 
 impl DockerDriver {
-    /// Whether the next container on a network may have settings among its labels. `name` is Docker's.
+    /// Whether the container that joins a network next may have settings among its labels, because some container with
+    /// such labels lists that network. `id` and `name` are the network's, in Docker. Without an answer from dockerd,
+    /// it may. Blocks.
+    ///
     /// A running container counts only for its own networks: its endpoints show its rules when it joins another.
-    /// Blocks.
     pub(super) fn expects_labels(self: &Arc<DockerDriver>, id: &DockerNetworkId, name: &str) -> bool {
         let can_ask = self.known().containers.are_listed();
         if !can_ask {
@@ -148,7 +150,7 @@ impl DockerDriver {
     /// left of removed containers or of Podman's must not cost new containers Docker's bridge. Blocks.
     pub(super) fn expects_parked_rules(&self, id: &DockerNetworkId, name: &str, has_bridge: bool) -> bool {
         let Some(stopped) = self.stopped_with_rules() else {
-            return lists_network(&self.known().containers.parked_networks, id, name);
+            return lists_network(&self.known().containers.networks_of_stopped_with_rules, id, name);
         };
         if stopped.is_empty() {
             return false;
@@ -175,7 +177,8 @@ impl DockerDriver {
             && self.list_for_join(std::slice::from_ref(id)).is_ok_and(|listed| listed.iter().any(ListedContainer::runs))
     }
 
-    /// The name of a container on a network that has settings, or is stopped with rules. `name` is Docker's.
+    /// The name of some container on a network that has settings among its labels, or is stopped and has stored rules.
+    /// `id` and `name` are the network's, in Docker.
     pub(super) async fn neighbour_with_settings(
         &self,
         id: &DockerNetworkId,
@@ -214,10 +217,10 @@ impl DockerDriver {
             // If dockerd is going down, its last answer must stay.
             let Ok(listed) = list_containers(&self.api, &stopped).await else { continue };
             let networks = listed.iter().flat_map(ListedContainer::next_networks).into_set();
-            let has_changed = self.known().containers.parked_networks != networks;
+            let has_changed = self.known().containers.networks_of_stopped_with_rules != networks;
             if has_changed {
                 tracing::info!(?networks, "the Docker networks of stopped containers with rules have changed");
-                self.known().containers.parked_networks = networks;
+                self.known().containers.networks_of_stopped_with_rules = networks;
                 self.store_labelled_later();
             }
         }
@@ -241,7 +244,8 @@ impl DockerDriver {
         Some(stopped.into_iter().map(ContainerId::new).collect())
     }
 
-    /// Updates the networks of these containers with settings. After a failure, dockerd's last answer stays.
+    /// Asks dockerd for the networks of the labelled containers `ids`, and stores them. Those that run need no more
+    /// polls, because events report their changes. After a failure, dockerd's last answer stays.
     pub(super) async fn find_networks(self: Arc<DockerDriver>, ids: Vec<ContainerId>) {
         let asked_at = Instant::now();
         for container in list_containers(&self.api, &ids).await.unwrap_or_default() {
@@ -259,7 +263,7 @@ impl DockerDriver {
             && known.as_ref() != Some(&networks)
         {
             *known = Some(networks);
-            // Join asks for lists too, and an older answer can overtake a newer one.
+            // Join lists containers too, so this may be an old answer that came late. Poll once more to be sure.
             record.networks_poll = NetworksPoll::after_change(Instant::now());
             self.store_labelled_later();
         }

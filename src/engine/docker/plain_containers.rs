@@ -132,8 +132,8 @@ impl DockerDriver {
         }
     }
 
-    /// If a plain container has lost Docker's bridge all the same, records to whom, for `status` and `explain`.
-    /// `docker_id` is that of the endpoint's network.
+    /// A container that Join could not tell from a neighbour with settings gets no bridge. If it turns out to be plain,
+    /// this records the neighbour's name for `status` and `explain`. `docker_id` is that of the endpoint's network.
     pub(super) async fn record_bridge_loss(
         &self,
         container: &ContainerInspect,
@@ -150,7 +150,7 @@ impl DockerDriver {
         let service = || self.control.read_node(|node, _| node.service_with_rules_on(&network.id).map(str::to_owned));
         let neighbour = match neighbour {
             Some(name) => format!("container {name}"),
-            // Without a service, it has been removed since, or is Podman's.
+            // If no service with rules is the cause either, the neighbour has been removed since, or is Podman's.
             None => service().map_or("an earlier container".to_owned(), |name| format!("service {name}")),
         };
 

@@ -234,7 +234,7 @@ impl DockerDriver {
 
         let facts = self.join_facts(scope, &endpoint.network, &network, &interface, &sandbox)?;
         let bridge = facts.decide_bridge();
-        if bridge == BridgeDecision::WithheldForRules {
+        if bridge == BridgeDecision::WithheldForSettings {
             self.refuse_if_taken_for_plain(&sandbox, &network)?;
         }
 
@@ -282,15 +282,17 @@ impl DockerDriver {
             return Ok(facts);
         }
 
+        // Also without the bridge, the neighbours decide whether the container waits for its labels.
+        let docker_offers_bridge = !facts.is_swarm_network && !facts.host_lacks_docker0;
         facts.some_neighbour_has_settings = self.control.awaits_description(&network.id)
             || self.expects_labels(docker_id, &network.name)
-            || self.expects_parked_rules(docker_id, &network.name, facts.has_bridge());
-        if facts.has_rules() || facts.is_swarm_network {
+            || self.expects_parked_rules(docker_id, &network.name, docker_offers_bridge);
+        if facts.container_has_settings || facts.network_has_rules || facts.is_swarm_network {
             return Ok(facts);
         }
 
         facts.is_identified_as_plain = facts.some_neighbour_has_settings && self.is_plain_sandbox(sandbox, &network.id);
-        facts.overlaps_bridge = facts.has_bridge() && self.control.overlaps_bridge(network, GATEWAY_BRIDGE)?;
+        facts.overlaps_bridge = docker_offers_bridge && self.control.overlaps_bridge(network, GATEWAY_BRIDGE)?;
         Ok(facts)
     }
 

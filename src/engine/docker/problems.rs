@@ -73,6 +73,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>, running: RunningList) {
     }
 }
 
+/// One round of `docker-check`: replaces all of Docker's problems in `status` with those that it finds now.
 async fn check(
     docker: &Arc<DockerDriver>,
     running: &RunningList,
@@ -138,8 +139,8 @@ impl DockerDriver {
         Ok(problems)
     }
 
-    /// What is wrong with the `listed` running containers. An old list confirms nothing, so whatever it shows is looked
-    /// for in a new one before it counts.
+    /// Finds the `listed` running containers that have lost an endpoint, or whose labels are not in force. The list may
+    /// be a minute old, so each finding makes the next round fetch a new one, and only that confirms it.
     async fn container_problems(
         &self,
         listed: &[RunningContainer],

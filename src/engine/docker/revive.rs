@@ -77,6 +77,8 @@ impl RevivalSchedule {
             self.set_containers(docker.api.get(EXITED_CONTAINERS_PATH).await?, now);
             self.listed_at = Some(asked_at);
         }
+
+        // One that is no longer among the exited ones runs again, or was removed.
         for id in docker.given_up_containers().iter().filter(|id| !self.containers.contains_key(id)) {
             docker.set_restart_problem(id, None);
         }
@@ -86,8 +88,10 @@ impl RevivalSchedule {
 
         let attempts = due.into_iter().take(MAX_REVIVALS_PER_ROUND).map(async |(id, (due, backoff))| {
             // After a failed inspection the container stays due, and the job is a problem if that lasts.
-            let was_given_up = docker.start_if_given_up(id).await?;
-            let delay = if was_given_up { backoff.fail() } else { STOPPED_RECHECK_INTERVAL };
+            let delay = match docker.start_if_given_up(id).await? {
+                Revival::Tried => backoff.fail(),
+                Revival::NotNeeded => STOPPED_RECHECK_INTERVAL,
+            };
             *due = now + delay;
             Ok(())
         });
@@ -107,18 +111,25 @@ impl RevivalSchedule {
     }
 }
 
+enum Revival {
+    NotNeeded,
+    /// Whether or not the start has succeeded.
+    Tried,
+}
+
 impl DockerDriver {
-    /// Tries to start a container of our networks, and returns true, if dockerd has given it up. Why it fails does not
-    /// matter: Docker has no error codes, and any cause may pass.
-    async fn start_if_given_up(&self, id: &ContainerId) -> Result<bool, DockerApiError> {
+    /// Tries to start a container on one of our networks that dockerd has failed to restart. Until a start succeeds,
+    /// `status` shows the last error. Each error is worth another try, since Docker has no codes to tell them apart.
+    async fn start_if_given_up(&self, id: &ContainerId) -> Result<Revival, DockerApiError> {
         let container = match self.container(id).await {
-            Err(DockerApiError::Refused(404, _)) => return Ok(false),
+            Err(DockerApiError::Refused(404, _)) => return Ok(Revival::NotNeeded),
             inspected => inspected?,
         };
         let is_ours = container.networks().any(|id| self.find_network(id).is_some());
-        let Some(why) = container.restart_failure().filter(|_| is_ours) else {
+        let failure = if is_ours { container.restart_failure() } else { None };
+        let Some(why) = failure else {
             self.set_restart_problem(id, None);
-            return Ok(false);
+            return Ok(Revival::NotNeeded);
         };
 
         let name = container.name.trim_start_matches('/');
@@ -130,7 +141,7 @@ impl DockerDriver {
             }
             Err(e) => self.set_restart_problem(id, Some(codes::container_stopped(name, e))),
         }
-        Ok(true)
+        Ok(Revival::Tried)
     }
 
     fn given_up_containers(&self) -> Vec<ContainerId> {

@@ -100,6 +100,7 @@ pub(super) struct RunningList(Arc<Mutex<Option<Arc<ListRequest>>>>);
 impl RunningList {
     /// The running containers. Asks dockerd only if the last list is no longer current.
     pub(super) async fn get(&self, docker: &DockerDriver) -> Result<Arc<[RunningContainer]>, DockerApiError> {
+        // Callers share one request, so that jobs that wake together cause one list.
         let (request, had_restarting) = {
             let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let had_restarting = last.as_ref().is_some_and(|request| request.has_restarting());
@@ -111,7 +112,8 @@ impl RunningList {
         let fetch = async || docker.running_containers().await.map(Arc::from);
         let listed = request.answer.get_or_try_init(fetch).await?.clone();
 
-        // If a restart fails, dockerd gives the container up without an event. It is then among the exited ones.
+        // If a restart fails, dockerd gives the container up without an event. So poll while a container restarts, and
+        // once more to find it among the exited ones.
         if had_restarting || request.has_restarting() {
             docker.known().list_schedule.keep_polling(Instant::now());
         }
@@ -145,7 +147,7 @@ mod tests {
 
         assert_eq!(requests_of_two_jobs().await, 2);
 
-        docker.known().containers.take_list([]);
+        docker.known().containers.match_list([]);
         assert_eq!(requests_of_two_jobs().await, 0);
 
         docker.known().list_schedule.on_change(Instant::now());

@@ -98,18 +98,20 @@ pub(super) enum DockerSocketRole {
     Clients,
 }
 
-/// Creates a Docker network in the cluster. `new` has the options as the user typed them.
+/// Returns the cluster's network for the Docker network `id`, and creates it if there is none. `new` has the options as
+/// the user typed them.
 pub(super) fn provide_network(
     control: &Control,
     id: &DockerNetworkId,
     mut new: NewNetwork,
 ) -> Result<NetworkRecord, Error> {
     options::check_ipv6_option(&new.options, &new.subnets)?;
-    let (vni, rules) = options::translate(&mut new.options)?;
+    let (preferred_vni, rules) = options::translate(&mut new.options)?;
 
-    // Any VNI will do, and Swarm does not know which are taken here.
-    if vni.is_some() {
-        let preferred = NewNetwork { vni, ..new.clone() };
+    // Swarm chooses a VNI without knowing which are taken here. If that fails, the cluster chooses one. An error with
+    // another cause happens again, and is returned then.
+    if preferred_vni.is_some() {
+        let preferred = NewNetwork { vni: preferred_vni, ..new.clone() };
         if let Ok(network) = control.provide_network_with_rules(&preferred, ids::network(id), &rules) {
             return Ok(network);
         }

@@ -23,8 +23,8 @@ impl DockerDriver {
         });
     }
 
-    /// Sends each container that can be read again to `readable`, until that is closed. This is not the task of the
-    /// events, which would all wait for an inspection that hangs.
+    /// Retries failed inspections at intervals, and sends the ids of those that succeed to `readable`, until that is
+    /// closed. It runs beside the handling of events, so that an inspection that hangs delays no event.
     pub(super) async fn retry_inspections(&self, readable: mpsc::Sender<ContainerId>) {
         let retries = async {
             loop {
@@ -40,7 +40,8 @@ impl DockerDriver {
         }
     }
 
-    /// Returns the containers whose inspection has failed before, and succeeds now.
+    /// Inspects the containers whose inspection has failed before, and returns those for which it succeeds now. A
+    /// second failure is a problem, unless the container has stopped, was removed, or is on none of our networks.
     async fn inspect_again(&self) -> Vec<ContainerId> {
         let failed = self.known().containers.ids_where(|record| record.inspection != InspectionState::Sound);
         if failed.is_empty() {

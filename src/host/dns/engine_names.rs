@@ -173,8 +173,8 @@ impl EngineNames {
         self.sandboxes.store(Arc::new(sandboxes));
     }
 
-    /// The addresses of the target, if a query for addresses has the alias of one of the sandbox's links, alone or as
-    /// `alias.network`. `None` if the target is gone: the name then means what it would without the link.
+    /// If `query` asks for the alias of one of the container's links, alone or as `alias.network`, returns the
+    /// addresses of its target. `None` also if that is gone: the name then means what it would without the link.
     pub(super) fn resolve_link(&self, sandbox: NamespaceId, query: &[u8]) -> Option<Vec<IpAddr>> {
         let described = self.described.borrow();
         let sandboxes = self.sandboxes.load();
@@ -246,7 +246,8 @@ impl EngineNames {
         self.wait_while(|described| self.lacks_description(described, sandbox, query)).await;
     }
 
-    /// As [`EngineNames::settle`] where rules have blocked Docker's resolver, so that only links matter.
+    /// Holds back a query for a name that may be a link's alias, until dockerd has described the container that asks.
+    /// It replaces [`EngineNames::settle`] where rules have blocked Docker's resolver, so that only links matter.
     pub(super) async fn settle_links(&self, sandbox: NamespaceId, query: &[u8]) {
         let Some(name) = name_in_address_query(query) else { return };
         // After a restart, any short name may be a link. But nothing waits for a dockerd that has not answered at all.
@@ -257,6 +258,8 @@ impl EngineNames {
         self.wait_while(|described| may_be_link(described) && self.is_undescribed(described, sandbox)).await;
     }
 
+    /// Waits while `is_undecided` holds, but at most for [`DESCRIPTION_TIMEOUT`]. Just after the daemon's start, that
+    /// time counts from dockerd's last answer, so it is extended while dockerd keeps answering.
     async fn wait_while(&self, is_undecided: impl Fn(&DescribedContainers) -> bool) {
         let mut receiver = self.described.subscribe();
         let first_list_deadline = || self.first_list_deadline(&self.described.borrow());
@@ -298,6 +301,8 @@ impl EngineNames {
         ours.any(|our| our.is_of_engine && !described.by_endpoint.contains_key(&our.endpoint))
     }
 
+    /// Whether a query must wait because dockerd has not described the container that sends it, and the answer may
+    /// depend on that. Until the first list of containers is complete, any name of our networks may.
     fn lacks_description(&self, described: &DescribedContainers, sandbox: NamespaceId, query: &[u8]) -> bool {
         let is_first_list_due = self.first_list_deadline(described).is_some();
         if !is_first_list_due && described.ids_by_name.is_empty() && described.link_aliases.is_empty() {

@@ -92,7 +92,8 @@ impl EngineRedirect {
     }
 }
 
-/// Replaces the rules of an earlier daemon, unless they are right. They can be only if `ports` are inherited from it.
+/// Redirects a sandbox's DNS queries to our `ports`. If `closed`, also blocks the way to Docker's own resolver. If the
+/// ports `are_inherited` from an earlier daemon, its iptables rules may still be right, and are then left alone.
 /// Call this on a thread in the sandbox's namespace.
 pub(super) fn install(ports: ResolverPorts, are_inherited: bool, closed: bool) -> Result<(), Error> {
     if let Some(nftables) = Nftables::in_use() {

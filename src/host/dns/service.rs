@@ -135,8 +135,8 @@ impl DnsResponder {
         verdict
     }
 
-    /// Answers from a container's links first, and then from its `view`. Like the cluster's names, a link passes no
-    /// gate, so an alias that a rule allows does not open the target's addresses.
+    /// Answers from a container's links first, and then from its `view`. An answer from a link opens nothing in the
+    /// firewall, even if a rule by domain name allows the alias.
     fn answer(
         &self,
         client: &DnsClient,

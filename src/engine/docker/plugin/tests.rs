@@ -60,7 +60,7 @@ async fn with_host(test: impl FnOnce(MockDockerHost) + Send + 'static) {
         let rule = RuleSpec::new(Action::Deny, Direction::Egress, "private");
         let shop = control.provide_network_with_rules(&new, [7; 32], &[rule])?.id;
         let docker = Arc::new(DockerDriver::new(control, &socket)?);
-        docker.known().containers.take_list([]);
+        docker.known().containers.match_list([]);
         test(MockDockerHost { docker, lists, shop });
         Ok(())
     });
