@@ -21,11 +21,11 @@ pub(super) struct JoinFacts {
     pub(super) network_has_rules: bool,
     /// By a `driver-opt` of this network, or at an endpoint that the container has already.
     pub(super) container_has_settings: bool,
-    /// Some container of this host that joins this network has settings among its labels or from an earlier run, or a
-    /// service on the network has rules. The joining container may be that one.
-    pub(super) some_neighbour_has_settings: bool,
-    /// Its cgroup has shown which container joins, and that one has no settings. That needs Docker 28 and a daemon
-    /// that sees the host's processes: see [`super::plain_containers`].
+    /// The joining container may be any of this host's on the network. One of these candidates has settings among its
+    /// labels or from an earlier run, or a service on the network has rules. A container's own labels count here.
+    pub(super) some_candidate_has_settings: bool,
+    /// Its cgroup has shown which container joins, and that one has no settings. That needs at least Docker 28 and a
+    /// daemon that sees the host's processes: see [`super::plain_containers`].
     pub(super) is_identified_as_plain: bool,
 }
 
@@ -52,7 +52,7 @@ impl JoinFacts {
             return BridgeDecision::Unavailable;
         }
 
-        match (self.some_neighbour_has_settings, self.is_identified_as_plain) {
+        match (self.some_candidate_has_settings, self.is_identified_as_plain) {
             (false, _) => BridgeDecision::Given,
             (true, true) => BridgeDecision::GivenBesideNeighbour,
             (true, false) => BridgeDecision::WithheldInDoubt,
@@ -61,7 +61,7 @@ impl JoinFacts {
 
     /// Whether the container's traffic must wait until dockerd has described it, because its labels may bring rules.
     pub(super) fn must_await_labels(&self) -> bool {
-        self.some_rule_selects_by_label || self.some_neighbour_has_settings && !self.is_identified_as_plain
+        self.some_rule_selects_by_label || self.some_candidate_has_settings && !self.is_identified_as_plain
     }
 }
 
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn only_a_container_that_is_known_to_have_no_settings_gets_the_bridge() {
         let alone = JoinFacts::default();
-        let unidentified = JoinFacts { some_neighbour_has_settings: true, ..alone };
+        let unidentified = JoinFacts { some_candidate_has_settings: true, ..alone };
         let identified = JoinFacts { is_identified_as_plain: true, ..unidentified };
         let (waits, runs) = (true, false);
 

@@ -57,7 +57,7 @@ pub(super) struct ContainerRecord {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum InspectionState {
     #[default]
-    Sound,
+    NoRetryNeeded,
     /// No problem yet: the container may have been locked for a moment.
     FailedOnce,
     FailedAgain(ActiveProblem),

@@ -14,7 +14,6 @@ use vxmesh_controlplane::tables::Id;
 
 use super::api::DockerApiError;
 use super::container_labels::ServiceLabel;
-use super::container_records::InspectionState;
 use super::events::{DockerEvent, DockerEvents};
 use super::ids::ContainerId;
 use super::inspect::{ContainerInspect, DockerEndpointSettings};
@@ -86,16 +85,16 @@ impl DockerDriver {
     /// Catches up on the events that were missed without a connection to dockerd: brings each `running` container up to
     /// date, and wakes the other tasks that depend on events.
     async fn catch_up(self: &Arc<DockerDriver>, running: Vec<RunningContainer>) {
-        // Following a container sets this again, if it still applies.
+        // Syncing a container sets this again, if it still applies.
         for record in self.known().containers.records_mut() {
             record.is_polled_backend = false;
         }
         for container in running {
-            self.follow_container(&container.id).await;
+            self.sync_container_and_names(&container.id).await;
         }
         self.control.engine_names().finish_list();
 
-        self.changed.notify_one();
+        self.swarm_changed.notify_one();
         self.host_ports_changed.notify_one();
         self.reconnected.notify_one();
     }
@@ -137,7 +136,7 @@ impl DockerDriver {
                     Some(event) => self.take_event(event).await,
                     None => return,
                 },
-                Some(id) = readable.recv() => self.follow_container(&id).await,
+                Some(id) = readable.recv() => self.sync_container_and_names(&id).await,
                 _ = poll.tick(), if has_polled_backends => self.poll_backends().await,
             }
         }
@@ -162,19 +161,16 @@ impl DockerDriver {
     }
 
     /// Tells the cluster and the resolver what dockerd knows of a container. Only for the task that reads the events.
-    async fn follow_container(self: &Arc<DockerDriver>, id: &ContainerId) {
+    async fn sync_container_and_names(self: &Arc<DockerDriver>, id: &ContainerId) {
         if let Some(container) = self.sync_container(id).await {
             self.describe_to_resolver(&container).await;
-            self.update_record(id, |record| record.inspection = InspectionState::Sound);
+            self.end_inspection_retries(id);
         }
     }
 
     /// Handles an event of dockerd: updates the container that it is about, and wakes the tasks that it may concern.
-    ///
-    /// `changed` wakes the task that mirrors Swarm's networks and services, and `networks_changed` the one for networks
-    /// without Swarm.
     async fn take_event(self: &Arc<DockerDriver>, event: DockerEvent) {
-        // Again, because an inspection for an earlier event may have brought the names back.
+        // `read_ahead` did this when the event arrived, but handling an earlier event may have brought the names back.
         self.drop_names_after(&event);
 
         let attributes = &event.actor.attributes;
@@ -190,23 +186,23 @@ impl DockerDriver {
             ("container", action, Some(id))
                 if matches!(action, "start" | "rename") || action.starts_with("health_status") =>
             {
-                self.follow_container(&id).await;
+                self.sync_container_and_names(&id).await;
             }
-            ("container", "pause" | "unpause", Some(id)) => drop(self.sync_container(&id).await),
+            ("container", "pause" | "unpause", Some(id)) => _ = self.sync_container(&id).await,
             ("container", "die", Some(id)) => _ = self.update_record(&id, |record| record.is_polled_backend = false),
             ("network", "connect", container) => {
                 if let Some(id) = container {
-                    self.follow_container(&id).await;
+                    self.sync_container_and_names(&id).await;
                 }
-                self.changed.notify_one();
+                self.swarm_changed.notify_one();
             }
             // Other events of containers must not reach the last arm, which would poll Swarm.
             ("container", ..) => {}
             ("network", ..) => {
-                self.changed.notify_one();
+                self.swarm_changed.notify_one();
                 self.networks_changed.notify_one();
             }
-            _ => self.changed.notify_one(),
+            _ => self.swarm_changed.notify_one(),
         }
     }
 

@@ -69,7 +69,7 @@ impl DockerDriver {
                 "destroy" => {
                     self.forget_container(&id);
                     self.note_removal(&event.actor.attributes);
-                    self.known().list_schedule.on_change(Instant::now());
+                    self.known().list_schedule.outdate_lists(Instant::now());
                 }
                 _ => self.note_change(&id),
             }
@@ -89,7 +89,7 @@ impl DockerDriver {
     /// Has the jobs look at dockerd's lists again, after a container has changed its state, name or networks.
     fn note_change(&self, id: &ContainerId) {
         let now = Instant::now();
-        self.known().list_schedule.on_change(now);
+        self.known().list_schedule.outdate_lists(now);
         self.update_record(id, |record| record.networks_poll = NetworksPoll::after_change(now));
         self.host_ports_changed.notify_one();
     }

@@ -29,8 +29,8 @@ impl ListSchedule {
         self.settled_at = Some(now + START_SETTLING_TIME);
     }
 
-    /// Outdates all lists so far.
-    pub(super) fn on_change(&mut self, now: Instant) {
+    /// Makes all lists so far unusable, as after an event.
+    pub(super) fn outdate_lists(&mut self, now: Instant) {
         self.changed_at = Some(now);
         self.keep_polling(now);
     }
@@ -80,7 +80,7 @@ mod tests {
         for (at, expected) in [(41, &[45, 105, 165][..]), (44, &[45, 50, 110, 170])] {
             let fetched = fetches(|schedule, second, now| {
                 if second == at {
-                    schedule.on_change(now);
+                    schedule.outdate_lists(now);
                 }
             });
             assert_eq!(fetched[6..], *expected, "an event at {at} s");

@@ -101,7 +101,7 @@ impl DockerDriver {
         if let Err(why) = provide_network(&self.control, &network.id, new) {
             reply["Options"][options::REFUSED_OPTION] = json!(why.to_string());
         }
-        self.changed.notify_one();
+        self.swarm_changed.notify_one();
         reply
     }
 
@@ -284,14 +284,14 @@ impl DockerDriver {
 
         // Also without the bridge, the neighbours decide whether the container waits for its labels.
         let docker_offers_bridge = !facts.is_swarm_network && !facts.host_lacks_docker0;
-        facts.some_neighbour_has_settings = self.control.awaits_description(&network.id)
+        facts.some_candidate_has_settings = self.control.awaits_description(&network.id)
             || self.expects_labels(docker_id, &network.name)
             || self.expects_parked_rules(docker_id, &network.name, docker_offers_bridge);
         if facts.container_has_settings || facts.network_has_rules || facts.is_swarm_network {
             return Ok(facts);
         }
 
-        facts.is_identified_as_plain = facts.some_neighbour_has_settings && self.is_plain_sandbox(sandbox, &network.id);
+        facts.is_identified_as_plain = facts.some_candidate_has_settings && self.is_plain_sandbox(sandbox, &network.id);
         facts.overlaps_bridge = docker_offers_bridge && self.control.overlaps_bridge(network, GATEWAY_BRIDGE)?;
         Ok(facts)
     }

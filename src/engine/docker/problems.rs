@@ -12,7 +12,7 @@ use super::api::DockerApiError;
 use super::ids::{ContainerId, SWARM_DRIVER};
 use super::running_list::{RunningContainer, RunningList};
 use super::state::DockerDriver;
-use super::unplugged::unplugged;
+use super::unplugged::lost_endpoint_problems;
 use super::{context_socket, old_overlays, sockets, user_chain};
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::monitor::supervisor::Job;
@@ -146,15 +146,16 @@ impl DockerDriver {
         listed: &[RunningContainer],
         comparison: &mut LabelComparison,
     ) -> Vec<ActiveProblem> {
-        // `status` shows these only after they have lasted for several rounds.
-        let mut problems = unplugged(listed, |network| self.find_network(network).is_some());
+        // `status` shows a lost endpoint only after several rounds, so polling is enough to confirm it.
+        let mut problems = lost_endpoint_problems(listed, |network| self.find_network(network).is_some());
         if !problems.is_empty() {
             self.known().list_schedule.keep_polling(Instant::now());
         }
 
+        // The next comparison confirms a difference however soon it comes, so it must not get this list again.
         problems.extend(comparison.compare(&self.control, &self.reported_containers(listed).await));
         if comparison.has_unconfirmed() {
-            self.known().list_schedule.on_change(Instant::now());
+            self.known().list_schedule.outdate_lists(Instant::now());
         }
         problems
     }

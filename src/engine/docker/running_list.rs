@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use serde::Deserialize;
@@ -98,26 +98,29 @@ impl ListRequest {
 pub(super) struct RunningList(Arc<Mutex<Option<Arc<ListRequest>>>>);
 
 impl RunningList {
-    /// The running containers. Asks dockerd only if the last list is no longer current.
+    /// The running containers. Asks dockerd only if the last list is no longer current. Keeps the lists polled while a
+    /// container restarts, because dockerd sends no event when that fails and it gives the container up.
     pub(super) async fn get(&self, docker: &DockerDriver) -> Result<Arc<[RunningContainer]>, DockerApiError> {
-        // Callers share one request, so that jobs that wake together cause one list.
-        let (request, had_restarting) = {
-            let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let had_restarting = last.as_ref().is_some_and(|request| request.has_restarting());
-            last.take_if(|request| !docker.is_list_current(request.asked_at));
-            let new = || Arc::new(ListRequest { asked_at: Instant::now(), answer: OnceCell::new() });
-            (last.get_or_insert_with(new).clone(), had_restarting)
-        };
-
+        let was_restarting = self.last().as_ref().is_some_and(|previous| previous.has_restarting());
+        let request = self.current_or_new_request(docker);
         let fetch = async || docker.running_containers().await.map(Arc::from);
         let listed = request.answer.get_or_try_init(fetch).await?.clone();
 
-        // If a restart fails, dockerd gives the container up without an event. So poll while a container restarts, and
-        // once more to find it among the exited ones.
-        if had_restarting || request.has_restarting() {
+        // A container that has just stopped restarting may now be among the exited ones, so poll for that one too.
+        if request.has_restarting() || was_restarting {
             docker.known().list_schedule.keep_polling(Instant::now());
         }
         Ok(listed)
+    }
+
+    fn current_or_new_request(&self, docker: &DockerDriver) -> Arc<ListRequest> {
+        let mut last = self.last();
+        last.take_if(|request| !docker.is_list_current(request.asked_at));
+        last.get_or_insert_with(|| Arc::new(ListRequest { asked_at: Instant::now(), answer: OnceCell::new() })).clone()
+    }
+
+    fn last(&self) -> MutexGuard<'_, Option<Arc<ListRequest>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -150,7 +153,7 @@ mod tests {
         docker.known().containers.match_list([]);
         assert_eq!(requests_of_two_jobs().await, 0);
 
-        docker.known().list_schedule.on_change(Instant::now());
+        docker.known().list_schedule.outdate_lists(Instant::now());
         assert_eq!(requests_of_two_jobs().await, 1);
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct DockerDriver {
     known: Mutex<DockerDriverState>,
     pub(super) pending_pools: PendingPools,
     /// Wakes the task that asks Swarm about networks and services.
-    pub(super) changed: Notify,
+    pub(super) swarm_changed: Notify,
     /// Wakes the task that reconciles the networks that were made without Swarm.
     pub(super) networks_changed: Notify,
     /// Wakes the task that follows the ports of Docker's bridges.
@@ -120,7 +120,7 @@ pub(super) fn provide_network(
 }
 
 impl DockerDriver {
-    /// Loads the stored network ids. `socket` is dockerd's.
+    /// Loads what is stored of Docker's networks and containers. `socket` is dockerd's.
     pub(super) fn new(control: Arc<Control>, socket: &Path) -> Result<DockerDriver, Error> {
         let networks = control
             .engine_networks()?
@@ -136,7 +136,7 @@ impl DockerDriver {
                 ..DockerDriverState::default()
             }),
             pending_pools: PendingPools::default(),
-            changed: Notify::new(),
+            swarm_changed: Notify::new(),
             networks_changed: Notify::new(),
             host_ports_changed: Notify::new(),
             reconnected: Notify::new(),

@@ -51,7 +51,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
     let mut busy_until = Instant::now();
     loop {
         tokio::select! {
-            () = docker.changed.notified() => busy_until = Instant::now() + SWARM_FAST_POLL_PERIOD,
+            () = docker.swarm_changed.notified() => busy_until = Instant::now() + SWARM_FAST_POLL_PERIOD,
             // Also without a change: an event may have been lost with a connection.
             () = job.pause() => {}
         }
@@ -175,7 +175,7 @@ impl DockerDriver {
                 let id = provide_network(&self.control, &network.id, network.as_new())?.id;
                 if self.find_network(&network.id).is_some() {
                     // Reconcile with Swarm once more, since this round has planned the services without the network.
-                    self.changed.notify_one();
+                    self.swarm_changed.notify_one();
                 }
                 id
             }

@@ -5,7 +5,10 @@ use super::ids::DockerNetworkId;
 use super::running_list::RunningContainer;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 
-pub(super) fn unplugged(listed: &[RunningContainer], is_ours: impl Fn(&DockerNetworkId) -> bool) -> Vec<ActiveProblem> {
+pub(super) fn lost_endpoint_problems(
+    listed: &[RunningContainer],
+    is_ours: impl Fn(&DockerNetworkId) -> bool,
+) -> Vec<ActiveProblem> {
     let mut problems = Vec::new();
     for container in listed.iter().filter(|container| container.state == "running") {
         let mut networks = container.network_settings.networks.iter();
@@ -36,7 +39,7 @@ mod tests {
             json!({ "Names": [name], "State": state, "NetworkSettings": { "Networks": networks } })
         });
         let listed: Vec<RunningContainer> = serde_json::from_value(json!(listed)).unwrap();
-        let found = unplugged(&listed, |network| &**network == "ours");
+        let found = lost_endpoint_problems(&listed, |network| &**network == "ours");
         assert_eq!(found, [codes::container_unplugged("web.3", "blue")]);
     }
 }

@@ -14,13 +14,22 @@ use crate::daemon::monitor::problem::codes;
 const INSPECTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl DockerDriver {
+    /// Has a container inspected again later, unless the failure says that it was removed.
     pub(super) fn note_failed_inspection(&self, id: &ContainerId, failure: &DockerApiError) {
         tracing::debug!("cannot inspect container {id:.12}: {failure}");
-        self.update_record(id, |record| match failure {
-            DockerApiError::Refused(404, _) => record.inspection = InspectionState::Sound,
-            _ if record.inspection == InspectionState::Sound => record.inspection = InspectionState::FailedOnce,
-            _ => {}
+        if matches!(failure, DockerApiError::Refused(404, _)) {
+            return self.end_inspection_retries(id);
+        }
+        self.update_record(id, |record| {
+            if record.inspection == InspectionState::NoRetryNeeded {
+                record.inspection = InspectionState::FailedOnce;
+            }
         });
+    }
+
+    /// Also ends the container's problem in `status`.
+    pub(super) fn end_inspection_retries(&self, id: &ContainerId) {
+        self.update_record(id, |record| record.inspection = InspectionState::NoRetryNeeded);
     }
 
     /// Retries failed inspections at intervals, and sends the ids of those that succeed to `readable`, until that is
@@ -43,25 +52,26 @@ impl DockerDriver {
     /// Inspects the containers whose inspection has failed before, and returns those for which it succeeds now. A
     /// second failure is a problem, unless the container has stopped, was removed, or is on none of our networks.
     async fn inspect_again(&self) -> Vec<ContainerId> {
-        let failed = self.known().containers.ids_where(|record| record.inspection != InspectionState::Sound);
+        let failed = self.known().containers.ids_where(|record| record.inspection != InspectionState::NoRetryNeeded);
         if failed.is_empty() {
             return Vec::new();
         }
-        // Only the list can tell their names and networks. A dockerd that gives none is a problem of its own.
-        let Ok(running) = self.running_containers().await else { return Vec::new() };
+
+        // Without an inspection, only the list has their names and networks. If it fails too, another job reports that.
+        let Ok(mut running) = self.running_containers().await else { return Vec::new() };
+        running.retain(|container| container.networks().any(|network| self.find_network(network).is_some()));
 
         let mut readable = Vec::new();
         for id in failed {
-            let listed = running.iter().find(|container| container.id == id);
-            let Some(listed) = listed.filter(|it| it.networks().any(|network| self.find_network(network).is_some()))
-            else {
-                self.update_record(&id, |record| record.inspection = InspectionState::Sound);
+            let Some(listed) = running.iter().find(|container| container.id == id) else {
+                self.end_inspection_retries(&id);
                 continue;
             };
 
             match self.container(&id).await {
+                // Its retries end once the task of the events has synced it.
                 Ok(_) => readable.push(id),
-                Err(removed @ DockerApiError::Refused(404, _)) => self.note_failed_inspection(&id, &removed),
+                Err(DockerApiError::Refused(404, _)) => self.end_inspection_retries(&id),
                 Err(e) => {
                     let problem = codes::container_unreadable(listed.name(), e);
                     self.update_record(&id, |record| record.inspection = InspectionState::FailedAgain(problem));
