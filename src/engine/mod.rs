@@ -48,7 +48,7 @@ impl Engines for EngineServices {
             return Ok(());
         }
 
-        // Without Docker, as after `vxmesh uninstall docker`, a previous daemon's process for the context must end.
+        // Without Docker, as after `vxmesh uninstall docker`, the process that served the Docker context must end.
         if let Err(e) = context_process::dismiss(control.data_dir()) {
             tracing::warn!(
                 "cannot stop `vxmesh hold --listener`, which served the Docker context for a previous daemon: {e}"

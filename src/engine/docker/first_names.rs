@@ -38,12 +38,12 @@ impl DockerDriver {
             self.learn_internal_networks(container).await;
         }
         for container in &inspected {
-            self.describe_in_known_order(container);
+            self.describe_from_cache(container);
         }
 
         // The other clients depend on no one else's description.
         let others = clients.iter().filter(|container| !is_on_bridge(container)).map(|it| it.id.clone()).collect();
-        self.inspect_each(others, |container| self.describe_in_known_order(&container)).await;
+        self.inspect_each(others, |container| self.describe_from_cache(&container)).await;
     }
 
     /// Inspects several containers at a time, and calls `take` with each answer. Skips failures, and stops if dockerd

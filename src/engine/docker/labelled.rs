@@ -123,11 +123,9 @@ async fn list_containers(api: &DockerApi, ids: &[ContainerId]) -> Result<Vec<Lis
 }
 
 impl DockerDriver {
-    /// Whether the container that joins a network next may have settings among its labels, because some container with
-    /// such labels lists that network. `id` and `name` are the network's, in Docker. Without an answer from dockerd,
-    /// it may. Blocks.
-    ///
-    /// A running container counts only for its own networks: its endpoints show its rules when it joins another.
+    /// Whether a container with settings among its labels may be the next to join a network, whose `id` and `name` are
+    /// Docker's. Asks dockerd and records the answer; true if that fails. While dockerd is starting and cannot be
+    /// asked, the recorded networks decide. Blocks.
     pub(super) fn expects_labels(self: &Arc<DockerDriver>, id: &DockerNetworkId, name: &str) -> bool {
         let can_ask = self.known().containers.are_listed();
         if !can_ask {
@@ -143,6 +141,7 @@ impl DockerDriver {
         for container in &listed {
             self.note_networks(&container.id, container.next_networks());
         }
+        // A running container counts only for its own networks: if it joins another, its endpoints show its rules.
         listed.iter().any(|container| lists_network(&container.next_networks(), id, name))
     }
 

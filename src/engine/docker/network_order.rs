@@ -30,12 +30,12 @@ impl DockerDriver {
     /// overtook the container's exit would keep its names for ever.
     pub(super) async fn describe_to_resolver(&self, container: &ContainerInspect) {
         self.learn_internal_networks(container).await;
-        self.describe_in_known_order(container);
+        self.describe_from_cache(container);
     }
 
-    /// As [`DockerDriver::describe_to_resolver`], but asks dockerd nothing. A network that it has not listed counts as
-    /// not internal. Docker's resolver may then get a name too many, but one that it has.
-    pub(super) fn describe_in_known_order(&self, container: &ContainerInspect) {
+    /// As [`DockerDriver::describe_to_resolver`], but asks dockerd nothing. A network that is not known to be
+    /// internal is ranked as an ordinary one. At worst, Docker's resolver then answers a name that we have too.
+    pub(super) fn describe_from_cache(&self, container: &ContainerInspect) {
         // A container that has exited, or waits for its restart, lists its networks without endpoints.
         let mut joined: Vec<_> = container.network_settings.networks.iter().collect();
         joined.retain(|(_, settings)| container.state.running && !settings.endpoint.is_empty());
@@ -50,6 +50,7 @@ impl DockerDriver {
                 id: settings.network.to_string(),
                 name: name.clone(),
                 endpoint: ids::endpoint(&settings.endpoint),
+                // Our own zones have the names on our networks.
                 dns_names: if is_ours { Vec::new() } else { dns_names(container, name, settings) },
                 addresses: [&settings.ipv4, &settings.ipv6].into_iter().filter_map(|ip| ip.parse().ok()).collect(),
                 links: settings.link_targets(),

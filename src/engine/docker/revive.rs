@@ -38,10 +38,16 @@ struct ExitedContainer {
     labels: BTreeMap<String, String>,
 }
 
+/// When an exited container is looked at next.
+#[derive(Clone, Copy)]
+struct NextCheck {
+    due_at: Instant,
+    backoff: Backoff,
+}
+
 #[derive(Default)]
 struct RevivalSchedule {
-    /// When each exited container is looked at next.
-    containers: BTreeMap<ContainerId, (Instant, Backoff)>,
+    containers: BTreeMap<ContainerId, NextCheck>,
     /// When dockerd was asked for them.
     listed_at: Option<Instant>,
 }
@@ -55,7 +61,8 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
             () = docker.reconnected.notified() => schedule = RevivalSchedule::default(),
             () = job.pause() => {}
         }
-        job.run(async { schedule.round(&docker, Instant::now()).await.or_else(DockerApiError::unless_away) }).await;
+        job.run(async { schedule.revive_due(&docker, Instant::now()).await.or_else(DockerApiError::unless_away) })
+            .await;
         if let Some(due) = schedule.next() {
             job.run_within(due.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)));
         }
@@ -64,35 +71,35 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
 
 impl RevivalSchedule {
     fn next(&self) -> Option<Instant> {
-        self.containers.values().map(|(due, _)| *due).min()
+        self.containers.values().map(|check| check.due_at).min()
     }
 
-    /// Looks at the exited containers that are due, the longest waiting first, and starts those that dockerd has given
-    /// up.
-    async fn round(&mut self, docker: &DockerDriver, now: Instant) -> Result<(), DockerApiError> {
-        // A container that was given up changes its state without an event if a start fails.
-        let has_given_up = !docker.given_up_containers().is_empty();
-        if has_given_up || !self.listed_at.is_some_and(|at| docker.is_list_current(at)) {
+    /// Looks at the exited containers that are due, the longest waiting first, and starts those that dockerd has
+    /// failed to restart.
+    async fn revive_due(&mut self, docker: &DockerDriver, now: Instant) -> Result<(), DockerApiError> {
+        // A failed start changes a container's state without an event, so each round needs a new list meanwhile.
+        let has_restart_problem = !docker.containers_with_restart_problem().is_empty();
+        if has_restart_problem || !self.listed_at.is_some_and(|at| docker.is_list_current(at)) {
             let asked_at = Instant::now();
             self.set_containers(docker.api.get(EXITED_CONTAINERS_PATH).await?, now);
             self.listed_at = Some(asked_at);
         }
 
         // One that is no longer among the exited ones runs again, or was removed.
-        for id in docker.given_up_containers().iter().filter(|id| !self.containers.contains_key(id)) {
+        for id in docker.containers_with_restart_problem().iter().filter(|id| !self.containers.contains_key(id)) {
             docker.set_restart_problem(id, None);
         }
 
-        let mut due: Vec<_> = self.containers.iter_mut().filter(|(_, (due, _))| *due <= now).collect();
-        due.order_by_key(|(_, (due, _))| *due);
+        let mut due: Vec<_> = self.containers.iter_mut().filter(|(_, check)| check.due_at <= now).collect();
+        due.order_by_key(|(_, check)| check.due_at);
 
-        let attempts = due.into_iter().take(MAX_REVIVALS_PER_ROUND).map(async |(id, (due, backoff))| {
-            // After a failed inspection the container stays due, and the job is a problem if that lasts.
+        let attempts = due.into_iter().take(MAX_REVIVALS_PER_ROUND).map(async |(id, check)| {
+            // A failed inspection leaves the container due and fails the round. `status` reports repeated failures.
             let delay = match docker.start_if_given_up(id).await? {
-                Revival::Tried => backoff.fail(),
+                Revival::Tried => check.backoff.fail(),
                 Revival::NotNeeded => STOPPED_RECHECK_INTERVAL,
             };
-            *due = now + delay;
+            check.due_at = now + delay;
             Ok(())
         });
         join_all(attempts.collect::<Vec<_>>()).await.into_iter().collect()
@@ -104,8 +111,8 @@ impl RevivalSchedule {
         for ExitedContainer { id, labels } in exited {
             // Swarm replaces its tasks itself.
             if !labels.contains_key(SERVICE_ID_LABEL) {
-                let times = before.get(&id).copied().unwrap_or((now, REVIVAL_BACKOFF));
-                self.containers.insert(id, times);
+                let check = before.get(&id).copied().unwrap_or(NextCheck { due_at: now, backoff: REVIVAL_BACKOFF });
+                self.containers.insert(id, check);
             }
         }
     }
@@ -144,7 +151,7 @@ impl DockerDriver {
         Ok(Revival::Tried)
     }
 
-    fn given_up_containers(&self) -> Vec<ContainerId> {
+    fn containers_with_restart_problem(&self) -> Vec<ContainerId> {
         self.known().containers.ids_where(|record| record.restart_problem.is_some())
     }
 
@@ -207,8 +214,8 @@ mod tests {
         let (docker, mut schedule) = (DockerDriver::new(control, &socket).unwrap(), RevivalSchedule::default());
         let mut now = Instant::now();
         for (is_ok, problems) in [(false, 0), (true, 1), (true, 0)] {
-            assert_eq!(schedule.round(&docker, now).await.is_ok(), is_ok);
-            assert_eq!(docker.given_up_containers().len(), problems);
+            assert_eq!(schedule.revive_due(&docker, now).await.is_ok(), is_ok);
+            assert_eq!(docker.containers_with_restart_problem().len(), problems);
             now = schedule.next().unwrap();
         }
         let count = |path: &str| asked.lock().unwrap().iter().filter(|asked| *asked == path).count();

@@ -14,7 +14,7 @@ use crate::daemon::monitor::problem::codes;
 const INSPECTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl DockerDriver {
-    /// Has a container inspected again later, unless the failure says that it was removed.
+    /// Schedules another inspection of a container, unless the failure says that it was removed.
     pub(super) fn note_failed_inspection(&self, id: &ContainerId, failure: &DockerApiError) {
         tracing::debug!("cannot inspect container {id:.12}: {failure}");
         if matches!(failure, DockerApiError::Refused(404, _)) {

@@ -238,19 +238,19 @@ impl EngineNames {
     /// dockerd describes it, and nginx keeps the first address that it gets. After a restart of the daemon, no
     /// container is described.
     pub(super) fn is_undecided(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
-        self.lacks_description(&self.described.borrow(), sandbox, query)
+        self.must_wait_for_description(&self.described.borrow(), sandbox, query)
     }
 
     /// Waits while [`EngineNames::is_undecided`], but not for a dockerd that hangs or is still starting.
     pub(super) async fn settle(&self, sandbox: NamespaceId, query: &[u8]) {
-        self.wait_while(|described| self.lacks_description(described, sandbox, query)).await;
+        self.wait_while(|described| self.must_wait_for_description(described, sandbox, query)).await;
     }
 
     /// Holds back a query for a name that may be a link's alias, until dockerd has described the container that asks.
     /// It replaces [`EngineNames::settle`] where rules have blocked Docker's resolver, so that only links matter.
     pub(super) async fn settle_links(&self, sandbox: NamespaceId, query: &[u8]) {
         let Some(name) = name_in_address_query(query) else { return };
-        // After a restart, any short name may be a link. But nothing waits for a dockerd that has not answered at all.
+        // After a restart, any name without a dot may be a link. But nothing waits for a dockerd that never answered.
         let may_be_link = |described: &DescribedContainers| {
             let is_being_listed = described.last_answer.is_some() && self.first_list_deadline(described).is_some();
             described.link_aliases.contains(&name) || (is_being_listed && !name.contains('.'))
@@ -258,8 +258,8 @@ impl EngineNames {
         self.wait_while(|described| may_be_link(described) && self.is_undescribed(described, sandbox)).await;
     }
 
-    /// Waits while `is_undecided` holds, but at most for [`DESCRIPTION_TIMEOUT`]. Just after the daemon's start, that
-    /// time counts from dockerd's last answer, so it is extended while dockerd keeps answering.
+    /// Waits while `is_undecided` holds. Gives up after [`DESCRIPTION_TIMEOUT`] or, while the first list of containers
+    /// is awaited, once dockerd has been silent for that long.
     async fn wait_while(&self, is_undecided: impl Fn(&DescribedContainers) -> bool) {
         let mut receiver = self.described.subscribe();
         let first_list_deadline = || self.first_list_deadline(&self.described.borrow());
@@ -270,6 +270,7 @@ impl EngineNames {
             if timeout_at(deadline, decided).await.is_ok() {
                 return;
             }
+            // No later deadline means that the list is complete, or that dockerd has not answered in time.
             let Some(extended) = first_list_deadline() else { return };
             deadline = extended;
         }
@@ -302,10 +303,11 @@ impl EngineNames {
     }
 
     /// Whether a query must wait because dockerd has not described the container that sends it, and the answer may
-    /// depend on that. Until the first list of containers is complete, any name of our networks may.
-    fn lacks_description(&self, described: &DescribedContainers, sandbox: NamespaceId, query: &[u8]) -> bool {
-        let is_first_list_due = self.first_list_deadline(described).is_some();
-        if !is_first_list_due && described.ids_by_name.is_empty() && described.link_aliases.is_empty() {
+    /// depend on that. Until the first list is complete, any name may also be a link's or on one of Docker's networks.
+    fn must_wait_for_description(&self, described: &DescribedContainers, sandbox: NamespaceId, query: &[u8]) -> bool {
+        let awaits_first_list = self.first_list_deadline(described).is_some();
+        // The fast path: no link and none of Docker's networks has any name.
+        if !awaits_first_list && described.ids_by_name.is_empty() && described.link_aliases.is_empty() {
             return false;
         }
         let Some(name) = name_in_address_query(query) else { return false };
@@ -314,9 +316,9 @@ impl EngineNames {
 
         // A new container waits only for a name that a link or one of Docker's networks has, so most first queries
         // never do.
-        let is_new = ours.iter().any(|our| !described.by_endpoint.contains_key(&our.endpoint));
+        let has_undescribed_endpoint = ours.iter().any(|our| !described.by_endpoint.contains_key(&our.endpoint));
         let has_rival = described.ids_by_name.contains_key(&name) || described.link_aliases.contains(&name);
-        is_new && (is_first_list_due || has_rival)
+        has_undescribed_endpoint && (awaits_first_list || has_rival)
     }
 }
 

@@ -56,8 +56,8 @@ impl EngineRedirect {
             let changed = self.in_sandbox(|| match Nftables::in_use() {
                 Some(nftables) => nftables.dnat_to(ports, closed),
                 None if closed && install_by_nftables(ports).is_ok() => Ok(()),
-                None if closed => iptables::close_others(Some(ports)),
-                None => iptables::close_others(None),
+                None if closed => iptables::close_others(ports),
+                None => iptables::reopen_others(),
             });
             match changed {
                 Ok(()) => *installed = Some(closed),
@@ -112,9 +112,9 @@ pub(super) fn install(ports: ResolverPorts, are_inherited: bool, closed: bool) -
         iptables::dnat_to(ports)?
     };
     match closed {
-        true => iptables::close_others(Some(ports)),
+        true => iptables::close_others(ports),
         // This fails without a filter table, in which no earlier daemon can have left anything.
-        false if had_rules => iptables::close_others(None).or(Ok(())),
+        false if had_rules => iptables::reopen_others().or(Ok(())),
         false => Ok(()),
     }
 }
@@ -130,7 +130,7 @@ fn withdraw(was_closed: bool) -> Result<(), Error> {
         Some(nftables) if nftables.is_of_engine() => return nftables.withdraw(),
         // Rules in iptables may date from before the container had rules about names.
         Some(nftables) => nftables.withdraw()?,
-        None if was_closed => iptables::close_others(None)?,
+        None if was_closed => iptables::reopen_others()?,
         None => {}
     }
     iptables::withdraw()

@@ -36,17 +36,22 @@ pub(super) fn withdraw() -> Result<(), Error> {
     delete(&iptables::dns_rules(IptablesListing::NatOutput)?)
 }
 
-/// Drops all packets to 127.0.0.11 except those to this UDP port and this TCP port. `None` lets all pass again.
-pub(super) fn close_others(ports: Option<[u16; 2]>) -> Result<(), Error> {
+/// Drops all packets to 127.0.0.11 except those to our UDP port and our TCP port.
+pub(super) fn close_others(ports: [u16; 2]) -> Result<(), Error> {
     let old = iptables::dns_rules(IptablesListing::FilterInput)?;
-    if let Some(ports) = ports {
-        let rules = rules_for(DnsRuleKind::CloseOthers, ports);
-        if are_same(&old, &rules) {
-            return Ok(());
-        }
-        insert(&rules)?;
+    let rules = rules_for(DnsRuleKind::CloseOthers, ports);
+    if are_same(&old, &rules) {
+        return Ok(());
     }
+
+    // Insert before deleting, so that no packet passes in between.
+    insert(&rules)?;
     delete(&old)
+}
+
+/// Undoes [`close_others`].
+pub(super) fn reopen_others() -> Result<(), Error> {
+    delete(&iptables::dns_rules(IptablesListing::FilterInput)?)
 }
 
 /// Fails until the engine has its own rule, which it would put before ours.
