@@ -120,15 +120,15 @@ pub(super) fn problems<'a>(unanswered: impl Iterator<Item = &'a ServedPort>) -> 
 
 fn problem(unanswered: &[&ServedPort]) -> Option<ActiveProblem> {
     let ServedPort { sort, publisher, port, address, .. } = unanswered.first()?;
-    let (ipv4, ipv6) = (("IPv4", "0.0.0.0"), ("IPv6", "[::]"));
-    let ((family, wildcard), (other, other_wildcard)) = if address.is_ipv6() { (ipv6, ipv4) } else { (ipv4, ipv6) };
+    let (family, wildcard, other_wildcard) =
+        if address.is_ipv6() { ("IPv6", "[::]", "0.0.0.0") } else { ("IPv4", "0.0.0.0", "[::]") };
 
     let ports =
         listed(unanswered.iter().map(|it| with_protocol(it.port.published.unwrap_or_default(), &it.port)).into_set());
     let containers = listed(unanswered.iter().map(|it| &it.container).into_set());
     let example =
         format!("{other_wildcard}:{}:{}", port.published.unwrap_or_default(), with_protocol(port.target, port));
-    Some(codes::server_single_stack(publisher, sort, family, ports, containers, other, wildcard, example))
+    Some(codes::server_single_stack(publisher, sort, family, ports, containers, wildcard, example))
 }
 
 /// A port's number as `--publish` takes it.

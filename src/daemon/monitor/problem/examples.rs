@@ -200,7 +200,6 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("server_single_stack", "sort", "service"),
     ("server_single_stack", "family", "IPv6"),
     ("server_single_stack", "ports", "8080"),
-    ("server_single_stack", "other", "IPv4"),
     ("server_single_stack", "wildcard", "[::]"),
     ("server_single_stack", "example", "0.0.0.0:8080:80"),
     ("host_interface_missing", "why", "cannot make vxmesh0 persistent: Operation not permitted (os error 1)"),

@@ -46,12 +46,12 @@ problems! {
         Host port_closed_by_rules[user](ports, family) => "{user} cannot be reached at {ports} on this host"
             Because "only {family} leads there, and ingress rules would see all {family} clients as the gateway"
             Do "use a dual-stack network";
-        Host server_single_stack[publisher](sort, family, ports, containers, other, wildcard, example) after 4 s =>
+        Host server_single_stack[publisher](sort, family, ports, containers, wildcard, example) after 4 s =>
             "{sort} {publisher} does not answer {family} clients on published port {ports}"
-            Because "the server in {containers} listens only on {other}"
+            Because "the server in {containers} does not listen on {family}"
             So "clients with both address families fail too, instead of falling back"
             Do "make the server listen on {wildcard} as well"
-            Or "publish the port on an {other} address only, as in {example}";
+            Or "close the port to {family} by publishing it as {example}";
         Host host_interface_missing(why) => "programs on this host cannot reach containers"
             Why "{why}";
         Host host_routes_failed(why) => "programs on this host cannot reach some containers"
