@@ -5,6 +5,7 @@
 //! leader, in `docker::swarm`.
 
 mod backends;
+mod publish;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +17,7 @@ use vxmesh_datapath::core::limits::bandwidth::{Bandwidth, BitRate};
 use vxmesh_datapath::core::policy::{Rule, RuleSpec};
 
 use self::backends::LocalEndpoint;
+use super::docker::proxy::PUBLISH_LABEL;
 use super::settings::{self, EngineSettings, SettingSource};
 use super::typos;
 use crate::daemon::Control;
@@ -59,6 +61,8 @@ enum DeclaredSetting<'a> {
     Rule(RuleSpec),
     Rate(Bandwidth),
     Service(&'a str),
+    /// The value of `vxmesh.publish`, which only counts on a service of Swarm.
+    Ports(&'a str),
     /// With the reason.
     Unusable(String),
 }
@@ -95,7 +99,7 @@ impl LabelComparison {
 pub(super) fn is_compared(key: &str) -> bool {
     let is_setting = SettingSource::Label.meant(key).is_some();
     let names_service = key == SERVICE_LABEL || key == SERVICE_ANNOTATION || settings::is_misspelt_service_label(key);
-    is_setting || names_service || settings::is_balancing_label(key)
+    is_setting || names_service || key == PUBLISH_LABEL || settings::is_balancing_label(key)
 }
 
 /// The network namespace of a container's process. `None` if the process has just ended. Blocks.
@@ -131,6 +135,9 @@ fn read_setting<'a>(source: SettingSource, key: &str, value: &'a str) -> Option<
     let service_key = if source == SettingSource::Label { SERVICE_LABEL } else { SERVICE_ANNOTATION };
     if key == service_key {
         return Some(DeclaredSetting::Service(value));
+    }
+    if key == PUBLISH_LABEL && source == SettingSource::Label {
+        return Some(DeclaredSetting::Ports(value));
     }
     if settings::is_misspelt_service_label(key) {
         return Some(DeclaredSetting::Unusable(typos::sentence("label", key, SERVICE_LABEL)));
@@ -195,6 +202,10 @@ impl Declaration<'_> {
         let key = abridge(&format!("{:?}", self.key));
         Some(match &self.setting {
             _ if self.source == SettingSource::Annotation => codes::annotation_ignored(name, key),
+            DeclaredSetting::Ports(ports) => {
+                let why = publish::advice(node, ports, self.container.is_swarm_task, endpoints);
+                codes::label_not_in_force(name, key, abridge(&why))
+            }
             _ if endpoints.is_empty() => codes::label_without_network(name, key),
             DeclaredSetting::Unusable(why) => codes::label_not_in_force(name, key, abridge(why)),
             _ => codes::label_not_in_force(name, key, abridge(&self.why_missed(endpoints))),
@@ -215,6 +226,7 @@ impl Declaration<'_> {
                 self.is_limited(rate.egress, attachment.rate.egress)
                     && self.is_limited(rate.ingress, attachment.rate.ingress)
             }),
+            DeclaredSetting::Ports(ports) => publish::is_published_by_service(node, ports, endpoints),
             DeclaredSetting::Unusable(_) => false,
         }
     }

@@ -1,11 +1,12 @@
 use std::time::SystemTime;
 
 use vxmesh_controlplane::node::{Attachment, LabelledBackend};
-use vxmesh_controlplane::tables::{NewEndpoint, NewNetwork, Protocol, ServiceCreate};
+use vxmesh_controlplane::tables::{NewEndpoint, NewNetwork, Protocol, ServiceCreate, ServiceMembership, ServiceRecord};
 use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::policy::{Action, Direction, Subject};
 
 use super::*;
+use crate::engine::docker::proxy::published;
 use crate::engine::docker::swarm_testing::{Cluster, NODE_TIME};
 
 const ENDPOINT: Id = Id([7; 32]);
@@ -145,6 +146,63 @@ fn a_labelled_backend_is_told_what_keeps_its_clients_away() {
         node.provide_service(NODE_TIME, &shop, &BTreeMap::new()).unwrap();
         let said = problem(&mut node);
         assert!(said.contains("UDP ports") && said.contains(way), "{said}");
+    }
+}
+
+fn said_of_publish_label(node: &NodeState, owner: &str, ports: &str, is_swarm_task: bool) -> String {
+    let containers = [ReportedContainer { is_swarm_task, ..container(owner, owner, (PUBLISH_LABEL, ports)) }];
+    differences(node, &declarations(&containers)).pop().map(|problem| problem.what).unwrap_or_default()
+}
+
+/// Makes the endpoint a backend of the service `shop`, which does not exist yet.
+fn join_shop(node: &mut NodeState) -> ServiceRecord {
+    let endpoint = node.tables.get_endpoint(&ENDPOINT).unwrap().clone();
+    let shop = ServiceCreate { name: "shop".into(), ..Default::default() };
+    let shop = shop.record(Id([5; 32]), String::new(), vec![endpoint.network]);
+
+    let service = Some(ServiceMembership { service: shop.id, weight: 1, standing: BackendHealth::Ready });
+    node.publish_endpoint(NODE_TIME, &EndpointRecord { service, ..endpoint });
+    node.update_tables(NODE_TIME);
+    shop
+}
+
+#[test]
+fn the_publish_label_on_a_container_is_answered_with_what_works() {
+    let mut node = node();
+    for (owner, ports, is_swarm_task, advice) in [
+        ("infra", "8080:80", false, "`vxmesh service create SERVICE --network web --publish 8080:80`"),
+        ("infra", "81:1, [::1]:53:53/udp", false, " --publish 81:1 --publish '[::1]:53:53/udp'`"),
+        ("infra", "eighty", false, " --publish PORT:TARGET`"),
+        ("stray", "8080:80", false, "`vxmesh service create SERVICE --network NETWORK --publish 8080:80`"),
+        ("infra", "8080:80", true, "`deploy.labels`"),
+    ] {
+        let said = said_of_publish_label(&node, owner, ports, is_swarm_task);
+        assert!(said.contains("\"vxmesh.publish\", which is not in effect") && said.contains(advice), "{said}");
+    }
+
+    let shop = join_shop(&mut node);
+    node.provide_service(NODE_TIME, &shop, &BTreeMap::new()).unwrap();
+    node.update_tables(NODE_TIME);
+    let said = said_of_publish_label(&node, "infra", "8080:80", false);
+    assert!(said.ends_with("`vxmesh service update shop --publish-add 8080:80`"), "{said}");
+}
+
+#[test]
+fn the_publish_label_on_a_task_is_no_problem_if_its_service_has_it_too() {
+    let mut node = node();
+    let mut shop = join_shop(&mut node);
+    let is_problem = |node: &NodeState, ports| !said_of_publish_label(node, "infra", ports, true).is_empty();
+    assert!(!is_problem(&node, "8080:80"), "the service has not arrived yet, or was just removed");
+
+    shop.published = published("8080:80, 127.0.0.1:5432:5432").unwrap();
+    node.provide_service(NODE_TIME, &shop, &BTreeMap::new()).unwrap();
+    node.update_tables(NODE_TIME);
+
+    for in_effect in ["8080:80, 127.0.0.1:5432:5432", "8080:80/tcp", "8081:80"] {
+        assert!(!is_problem(&node, in_effect), "{in_effect}");
+    }
+    for ignored in ["8080:80, 443:443", "8080:80/udp", "127.0.0.1:8080:80", "eighty"] {
+        assert!(is_problem(&node, ignored), "{ignored}");
     }
 }
 
