@@ -1,7 +1,10 @@
 //! [`Control`], which owns the daemon's components.
 
 use std::ops::Deref;
-use std::sync::{Arc, Mutex};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use futures_util::future::BoxFuture;
 
 use super::components::cpu_shortage::CpuShortage;
 use super::components::dns::ContainerDns;
@@ -16,6 +19,10 @@ use crate::host::config::user_dirs::UserDirs;
 use crate::host::dns::EngineNames;
 use crate::host::error::Error;
 use crate::host::sandbox::netns_paths::NetnsPaths;
+
+/// Asks the dockerd at a socket for the driver of its own network with a name, if it has one. Docker's API belongs to a
+/// higher layer, so the plug-in provides this function.
+pub(crate) type DockerNamesakeLookup = fn(PathBuf, String) -> BoxFuture<'static, Option<String>>;
 
 /// The daemon as the API sees it. Its methods call the components, and never the reverse.
 #[derive(Debug)]
@@ -35,6 +42,7 @@ pub struct Control {
     pub(super) verifying: Mutex<()>,
     /// Held while `apply` runs, because two runs would both create what is missing.
     pub(super) applying: Mutex<()>,
+    pub(crate) docker_namesake_lookup: OnceLock<DockerNamesakeLookup>,
 }
 
 impl Control {
@@ -54,6 +62,7 @@ impl Control {
             cipher_ranking,
             verifying: Mutex::default(),
             applying: Mutex::default(),
+            docker_namesake_lookup: OnceLock::new(),
         };
         control.change(|state| {
             state.journal.rewrite_all_entries();

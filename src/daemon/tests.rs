@@ -10,6 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::UNIX_EPOCH;
 
 use nix::sys::stat::{self, SFlag, mknod};
 use serde_json::{Value, json};
@@ -20,7 +21,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::cluster::rpc::RpcResponse;
-use vxmesh_controlplane::tables::{Id, NetworkRecord, ServiceRecord};
+use vxmesh_controlplane::node::{NamespaceId, Sandbox, TapKind};
+use vxmesh_controlplane::tables::{Id, NetworkRecord, NewEndpoint, ServiceRecord};
 use vxmesh_datapath::core::ipam::IpamPool;
 use vxmesh_datapath::wire::vxlan::Vni;
 use vxmesh_datapath::workers::DataplaneEvent;
@@ -71,6 +73,23 @@ pub(crate) fn control(dir: &Path) -> (Arc<Control>, Receiver<DataplaneEvent>) {
     let store = Store::open(&options.data_dir).unwrap();
     let (control, events) = super::lifecycle::build_control(options, store, None).unwrap();
     (Arc::new(control), events)
+}
+
+/// Adds an engine's endpoint without an interface. Unless it `is_moved`, the daemon has not seen it arrive in its
+/// container. Blocks.
+pub(crate) fn add_engine_endpoint(control: &Control, network: &Id, id: Id, is_moved: bool) {
+    let attachment = json!({
+        "sandbox": Sandbox::Netns(control.data_dir().join(id.short()).display().to_string()),
+        "namespace": if is_moved { NamespaceId { dev: 4, ino: 1 } } else { control.own.id() },
+        "ifname": id.short(), "kind": TapKind::Fast, "engine": true,
+    });
+    let attachment = serde_json::from_value(attachment).unwrap();
+    let new = NewEndpoint { default_name: Some(id.short()), ..NewEndpoint::default() };
+
+    let endpoint = control.decide(|node, now| node.attach(now, network, &new, &id, &attachment, UNIX_EPOCH)).unwrap();
+    control
+        .change(|state| Ok(state.node.complete_attach(control.now(), endpoint, Default::default(), |_| {})?))
+        .unwrap();
 }
 
 impl Daemon {

@@ -71,6 +71,7 @@ mod underlay;
 mod vips;
 
 pub use case_conflicts::pairs as namesakes;
+pub use check::{MAX_ENGINE_ALIASES, MissingName};
 pub use clients::ClientShards;
 pub use endpoint::MAX_ALLOWED_PREFIXES;
 pub use endpoint::{EndpointLocation, EndpointRecord, NewEndpoint, Origin, Sandbox};
@@ -79,7 +80,7 @@ pub use index::EndpointsByAddress;
 pub use isolation::{ENCRYPTED_INGRESS_NETWORK, INGRESS_NETWORK};
 pub use labels::{BACKEND_OF_LABEL, EndpointLabels, SERVICE_LABEL};
 pub use limits::check_list_lengths;
-pub use name::{check_ifname, check_name, check_node_name};
+pub use name::{MAX_NAME_LEN, check_ifname, check_name, check_node_name};
 pub use network::{AddressAllocator, COMPOSE_PROJECT_LABEL, NetworkRecord, NewNetwork, PLACEHOLDER_LABEL};
 pub(crate) use network::{FIRST_VNI, MAX_NETWORK_SUBNETS};
 pub use network_option::{NetworkOption, check_options, parse_switch};

@@ -4,6 +4,8 @@ use super::Refusal;
 
 /// Names of Docker's own networks, and names by which Docker refers to one.
 const DOCKER_NETWORK_NAMES: [&str; 5] = ["host", "none", "bridge", "default", "ingress"];
+/// The length of a DNS label (RFC 1035, section 2.3.4). It applies to a whole name, with its dots.
+pub const MAX_NAME_LEN: usize = 63;
 
 /// Refuses `localhost` as a name or an alias on a network.
 pub(super) fn check_not_localhost(name: &str) -> Result<(), Refusal> {
@@ -27,11 +29,15 @@ pub(super) fn check_not_dockers(network: &str) -> Result<(), Refusal> {
     )))
 }
 
+/// Whether a name is valid, apart from its length.
+pub(super) fn has_name_syntax(name: &str) -> bool {
+    let first = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
+    first && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
+}
+
 /// Checks the name of a network, endpoint or alias. DNS and URL paths can both carry a valid name.
 pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
-    let first = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
-    let rest = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b));
-    if first && rest && name.len() <= 63 {
+    if has_name_syntax(name) && name.len() <= MAX_NAME_LEN {
         return Ok(());
     }
     Err(Refusal::Invalid(format!(

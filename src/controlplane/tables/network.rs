@@ -60,7 +60,7 @@ pub struct NetworkRecord {
 impl NetworkRecord {
     /// Whether the record only reserves the subnet by which one dockerd knows another network. It never has endpoints,
     /// and yet that dockerd needs it to start containers.
-    pub(crate) fn is_placeholder(&self) -> bool {
+    pub fn is_placeholder(&self) -> bool {
         self.labels.contains_key(PLACEHOLDER_LABEL)
     }
 

@@ -47,8 +47,19 @@ impl Control {
     ) -> Result<api::Network, Error> {
         let (network, warning) = self.create_seeded_network(request)?;
         let notes = self.notes_on_specs(&Subject::Network(network.id), &request.rules);
-        let warnings = warning.into_iter().chain(notes).collect();
+        let warnings = warning.into_iter().chain(notes).chain(self.warning_on_namesake(&network.name)).collect();
         Ok(api::Network { warnings, ..view::network(self, &self.lock(), &network) })
+    }
+
+    /// Says that this host's Docker will refuse a new network, because it has one of that name. Other hosts report
+    /// theirs in `status`. Blocks.
+    fn warning_on_namesake(&self, name: &str) -> Option<String> {
+        let look_up = self.docker_namesake_lookup.get()?;
+        let driver = self.runtime.block_on(look_up(self.options.docker.clone()?, name.to_owned()))?;
+        Some(format!(
+            "Docker on this host already has a {driver} network named {name}, so its containers cannot join the new \
+             one: remove that network's containers, run `docker network rm {name}`, and recreate them"
+        ))
     }
 
     /// Creates a network with a new id. Returns also a warning about its subnet.

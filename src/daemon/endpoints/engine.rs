@@ -117,6 +117,16 @@ impl Control {
         self.report_problems(ProblemSource::Embedder, problems.iter().map(codes::engine_reported).collect());
     }
 
+    /// Replaces the notes of `status` on Docker's containers and networks.
+    pub(crate) fn set_docker_notes(&self, notes: Vec<String>) {
+        self.lock().docker_notes = notes;
+    }
+
+    /// Whether the cluster has another host, also one that is down.
+    pub(crate) fn has_other_hosts(&self) -> bool {
+        self.lock().nodes().nth(1).is_some()
+    }
+
     /// A network with exactly this id.
     pub fn known_network(&self, id: &Id) -> Option<NetworkRecord> {
         self.lock().node.tables.get_network(id).cloned()
@@ -385,6 +395,30 @@ impl Control {
             Some(ifname) => self.store_interface(id, ifname),
             None => Ok(()),
         }
+    }
+
+    /// Whether the daemon has not seen the interface of an engine's endpoint arrive in its container, which then has
+    /// neither our DNS nor our routes.
+    pub(crate) fn lacks_namespace(&self, id: &Id) -> bool {
+        self.lock().node.attachments.get(id).is_some_and(|it| it.engine && it.namespace == self.own.id())
+    }
+
+    /// As [`Control::note_interface`], for a container that already runs, so it waits for nothing. Docker before 28
+    /// mounts the volumes between Join and the interface's move, which can take any time. Blocks.
+    pub(crate) fn note_late_interface(&self, id: &Id) -> Result<(), Error> {
+        let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
+        let Some(namespace) = netns::of_engine(&attachment)?.filter(|found| found.id() != self.own.id()) else {
+            return Err(Error::Failed("the daemon cannot see its network namespace".to_owned()));
+        };
+        self.record_namespace(id, namespace.id());
+        self.container_dns.serve();
+        self.sandboxes.sync();
+
+        let link = namespace.run(|| {
+            let netlink = Netlink::open()?;
+            Ok(own_link(&netlink, &attachment, &endpoint)?.inspect(|link| netlink.without_qdisc(link)))
+        })?;
+        link.map_or(Ok(()), |link| self.store_interface(id, link.name))
     }
 
     /// Records that the interface of endpoint `id` is now in `namespace`, and asks for a new forwarding plan.

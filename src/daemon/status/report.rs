@@ -24,6 +24,7 @@ impl Control {
     pub(in crate::daemon) fn status_with_codes(&self) -> api::StatusWithCodes {
         let (status, problems) = self.status_and_problems();
         let config_file = self.lock().config_file.as_ref().map(|file| file.path.display().to_string());
+        let docker_notes = self.lock().docker_notes.clone();
         let details = api::StatusDetails {
             status,
             uplink: Some(self.uplink_mode().to_string()),
@@ -38,6 +39,7 @@ impl Control {
                 .chain(self.lost_bridge_notes())
                 .chain(self.edge.other_family_notes())
                 .chain(self.hidden_clients_note())
+                .chain(docker_notes)
                 .collect(),
             confinement: privileges::in_force(),
             settings: self.settings_in_force(),

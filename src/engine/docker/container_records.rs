@@ -46,6 +46,8 @@ pub(super) struct ContainerRecord {
     pub(super) is_polled_backend: bool,
     /// The aliases of its links, in lower case.
     pub(super) link_aliases: BTreeSet<String>,
+    /// The aliases that its user has chosen, by its endpoints on our networks. dockerd's lists lack them.
+    pub(super) chosen_aliases: BTreeMap<Id, Vec<String>>,
     pub(super) inspection: InspectionState,
     /// Of its endpoints whose labels do not hold as they are written.
     pub(super) label_problems: BTreeMap<Id, ActiveProblem>,

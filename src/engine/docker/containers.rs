@@ -9,6 +9,7 @@ use hyper::body::Bytes;
 use nix::sys::signal::Signal;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
+use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::LabelledBackend;
 use vxmesh_controlplane::tables::Id;
 
@@ -95,6 +96,7 @@ impl DockerDriver {
         self.control.engine_names().finish_list();
 
         self.swarm_changed.notify_one();
+        self.networks_changed.notify_one();
         self.host_ports_changed.notify_one();
         self.reconnected.notify_one();
     }
@@ -150,14 +152,6 @@ impl DockerDriver {
 
     fn polled_backends(&self) -> Vec<ContainerId> {
         self.known().containers.ids_where(|record| record.is_polled_backend)
-    }
-
-    /// Describes all running containers.
-    pub(super) async fn sync_containers(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
-        for RunningContainer { id, .. } in self.running_containers().await? {
-            self.sync_container(&id).await;
-        }
-        Ok(())
     }
 
     /// Tells the cluster and the resolver what dockerd knows of a container. Only for the task that reads the events.
@@ -220,7 +214,11 @@ impl DockerDriver {
     /// Tells the cluster what dockerd knows of a container, and returns that.
     pub(super) async fn sync_container(self: &Arc<DockerDriver>, id: &ContainerId) -> Option<ContainerInspect> {
         let container = self.container(id).await.inspect_err(|e| self.note_failed_inspection(id, e)).ok()?;
+        Some(self.sync_inspected(container).await)
+    }
 
+    /// The part of [`DockerDriver::sync_container`] that follows the inspection.
+    pub(super) async fn sync_inspected(self: &Arc<DockerDriver>, container: ContainerInspect) -> ContainerInspect {
         if let Some(pid) = container.process_with_mount(&paths::proxy(self.control.api_socket(), self.api.socket())) {
             self.known().socket_mounters.insert(pid, container.name.trim_start_matches('/').to_owned());
         }
@@ -234,10 +232,26 @@ impl DockerDriver {
         let endpoints: Vec<Id> = networks.values().map(|joined| ids::endpoint(&joined.endpoint)).collect();
         self.poll_if_unsettled(&container, &endpoints);
         self.remember_if_plain(&container);
+        self.remember_aliases(&container);
         for (joined, endpoint) in networks.values().zip(endpoints) {
             self.record_bridge_loss(&container, &joined.network, endpoint).await;
         }
-        Some(container)
+        container
+    }
+
+    fn remember_aliases(&self, container: &ContainerInspect) {
+        let ours = container.network_settings.networks.values().filter(|it| self.find_network(&it.network).is_some());
+        let aliases = ours.map(|joined| (ids::endpoint(&joined.endpoint), container.chosen_aliases(joined))).into_map();
+        self.update_record(&container.id, |record| record.chosen_aliases = aliases);
+    }
+
+    /// Gives a running container our DNS and routes, if its interface arrived after Join had stopped waiting for it.
+    pub(super) async fn complete_late_interface(&self, endpoint: Id) -> Result<(), Error> {
+        if !self.control.lacks_namespace(&endpoint) {
+            return Ok(());
+        }
+        let control = self.control.clone();
+        blocking(move || control.note_late_interface(&endpoint)).await
     }
 
     /// Tells the daemon what Docker knows about one network interface (endpoint) of a container: its DNS names,
@@ -247,6 +261,11 @@ impl DockerDriver {
         let Some(network) = self.find_network(&joined.network) else { return };
         let endpoint = ids::endpoint(&joined.endpoint);
         let name = container.name.trim_start_matches('/');
+
+        // The container's process may already be looking up names. `docker-check` repeats this, and reports a failure.
+        if container.state.running {
+            _ = self.complete_late_interface(endpoint).await;
+        }
 
         match self.describe_endpoint(endpoint, name, container, joined).await {
             // A new container's traffic may be paused until its labels are applied. So they come last, when the rules

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
-use vxmesh_controlplane::tables::{SERVICE_LABEL, check_service_name};
+use vxmesh_controlplane::tables::{COMPOSE_PROJECT_LABEL, SERVICE_LABEL, check_service_name};
 
 use super::api::DockerApiError;
 use super::ids::{self, ContainerId, DockerNetworkId};
@@ -28,6 +28,7 @@ const DEFAULT_HEALTH_RETRIES: i64 = 3;
 pub(super) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 /// "True" on the containers of `compose run`.
 pub(super) const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+const COMPOSE_SERVICE_LABEL: &str = "com.docker.compose.service";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -102,6 +103,8 @@ pub(super) enum ReportedHealth {
 pub(super) struct ContainerConfig {
     #[serde(default, deserialize_with = "nullable")]
     pub(super) labels: BTreeMap<String, String>,
+    #[serde(default)]
+    hostname: String,
     #[serde(default)]
     pub(super) stop_signal: String,
     /// Seconds from the stop signal to SIGKILL, if the user has chosen them. Negative means never.
@@ -219,6 +222,21 @@ impl DockerEndpointSettings {
 impl ContainerInspect {
     pub(super) fn networks(&self) -> impl Iterator<Item = &DockerNetworkId> {
         self.network_settings.networks.values().map(|joined| &joined.network)
+    }
+
+    /// The aliases that the user has chosen for the container on a network. Docker and Compose list theirs among them.
+    pub(super) fn chosen_aliases(&self, joined: &DockerEndpointSettings) -> Vec<String> {
+        let short_id = format!("{:.12}", self.id);
+        let mut generated = vec![self.name.trim_start_matches('/'), &short_id, &self.config.hostname];
+
+        // Compose's name for the container, such as `shop-web-1`, stays an alias after `docker rename`.
+        let labels = &self.config.labels;
+        if let (Some(project), Some(service)) = (labels.get(COMPOSE_PROJECT_LABEL), labels.get(COMPOSE_SERVICE_LABEL)) {
+            let prefixes = ['-', '_'].map(|separator| format!("{project}{separator}{service}{separator}"));
+            let is_of_compose = |alias: &&str| prefixes.iter().any(|prefix| alias.starts_with(prefix));
+            generated.extend(joined.aliases.iter().flatten().map(String::as_str).filter(is_of_compose));
+        }
+        joined.aliases.iter().flatten().filter(|alias| !generated.contains(&alias.as_str())).cloned().collect()
     }
 
     /// Why dockerd has failed to start the container, if its restart policy asks for it to run.

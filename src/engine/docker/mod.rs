@@ -42,6 +42,8 @@
 //! | `swarm` | mirrors Swarm's networks and services into the cluster |
 //! | `host_ports` | opens the ports that Docker's bridges publish to our containers |
 //! | `problems` | what is wrong between dockerd and the daemon |
+//! | `end_state` | compares containers and networks with what they should be, and repairs them |
+//! | `resync` | describes containers again for `docker-check`, without waiting for locked ones |
 //! | `unplugged` | containers that dockerd has taken off their networks |
 //! | `user_chain` | firewall rules in DOCKER-USER that miss our ports |
 //! | `old_overlays` | networks of services that stay on Docker's own driver |
@@ -62,6 +64,7 @@ mod containers;
 pub(crate) mod context;
 mod context_socket;
 mod creations;
+mod end_state;
 mod events;
 mod first_names;
 pub(crate) mod helper;
@@ -87,6 +90,7 @@ pub mod proxy;
 pub mod relay;
 mod replies;
 mod reported;
+mod resync;
 mod revive;
 mod running_list;
 mod sockets;
@@ -130,6 +134,7 @@ impl DockerPlugin {
     /// Binds the plug-in's sockets, and spawns the other background tasks. Call this after the restore.
     pub(super) fn start(&self) {
         sockets::serve(&self.driver);
+        _ = self.driver.control.docker_namesake_lookup.set(network_list::look_up_namesake);
         self.is_restored.send_replace(true);
         start_jobs(self.driver.clone());
     }

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -10,7 +13,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::NetworkRecord;
 
 use super::api::{DockerApi, DockerApiError};
-use super::ids::DockerNetworkId;
+use super::ids::{DockerNetworkId, STANDALONE_DRIVER, SWARM_DRIVER};
 use super::messages::DriverNetworkRequest;
 use super::network_settings::NetworkSettings;
 use super::options::{self, OPTION_LABEL_PREFIX};
@@ -19,6 +22,8 @@ use crate::engine::containers::nullable;
 
 /// Docker's networks of this driver: `{"driver":["vxmesh"]}`.
 const OWN_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22vxmesh%22%5D%7D";
+/// How long `network create` waits for dockerd. The network exists by then, and only a warning is at stake.
+const NAMESAKE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The subnets that the user has chosen, which dockerd lists like automatic ones. A record has this label only until it
 /// gets its name.
 pub(super) const NAMED_SUBNETS_LABEL: &str = "vxmesh.named-subnets";
@@ -33,6 +38,8 @@ pub(super) const MUST_MATCH_LABEL: &str = "vxmesh.must-match";
 pub(super) struct NetworkListItem {
     pub(super) name: String,
     pub(super) id: DockerNetworkId,
+    #[serde(default)]
+    driver: String,
     #[serde(default)]
     scope: String,
     #[serde(default)]
@@ -50,6 +57,21 @@ pub(super) async fn list_networks(api: &DockerApi) -> Result<Vec<NetworkListItem
     // `--scope swarm` makes a network Swarm's, whatever its driver. Removing it here would remove it everywhere.
     listed.retain(|network| network.scope != "swarm");
     Ok(listed)
+}
+
+/// The driver of Docker's network `name`, unless there is none, or it is one of ours. Conflicts among those have
+/// problems of their own.
+pub(super) async fn driver_of_namesake(api: &DockerApi, name: &str) -> Result<Option<String>, DockerApiError> {
+    let listed: Vec<NetworkListItem> = api.get("/networks").await?;
+    let mut drivers = listed.into_iter().filter(|network| network.name == name).map(|network| network.driver);
+    // Swarm lists no driver for a network that it has not allocated yet.
+    Ok(drivers.find(|driver| !["", STANDALONE_DRIVER, SWARM_DRIVER].contains(&driver.as_str())))
+}
+
+/// [`driver_of_namesake`] for the warning of `network create`, which does without it if dockerd is away or slow.
+pub(super) fn look_up_namesake(socket: PathBuf, name: String) -> BoxFuture<'static, Option<String>> {
+    let api = DockerApi::new(&socket).with_timeout(NAMESAKE_LOOKUP_TIMEOUT);
+    Box::pin(async move { driver_of_namesake(&api, &name).await.ok().flatten() })
 }
 
 impl NetworkListItem {

@@ -9,6 +9,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{AddressAllocator, Id, listed};
 
 use super::api::DockerApiError;
+use super::end_state::EndStateCheck;
 use super::ids::{ContainerId, SWARM_DRIVER};
 use super::running_list::{RunningContainer, RunningList};
 use super::state::DockerDriver;
@@ -67,9 +68,10 @@ pub(super) async fn run(docker: Arc<DockerDriver>, running: RunningList) {
     let mut job = docker.control.supervisor.runner(CHECK_JOB);
     let mut paused = BTreeMap::new();
     let mut comparison = LabelComparison::default();
+    let mut end_state = EndStateCheck::default();
     loop {
         job.pause().await;
-        job.run(check(&docker, &running, &mut paused, &mut comparison)).await;
+        job.run(check(&docker, &running, &mut paused, &mut comparison, &mut end_state)).await;
     }
 }
 
@@ -79,6 +81,7 @@ async fn check(
     running: &RunningList,
     paused: &mut BTreeMap<Id, String>,
     comparison: &mut LabelComparison,
+    end_state: &mut EndStateCheck,
 ) -> Result<(), Error> {
     let asked = docker.problems().await;
     let is_away = matches!(asked, Err(DockerApiError::Away(..)));
@@ -87,6 +90,10 @@ async fn check(
 
     // A second request to a silent dockerd would only delay the problem that names it.
     let listed = if is_away { Ok(Arc::default()) } else { running.get(docker).await };
+    let current = listed.as_deref().ok().filter(|_| !is_away);
+    let differences = end_state.run(docker, current, docker.control.has_other_hosts()).await;
+    problems.extend(differences.problems);
+    docker.control.set_docker_notes(differences.notes);
     match listed {
         Ok(listed) => problems.extend(docker.container_problems(&listed, comparison).await),
         Err(e) => problems.extend(unanswered(&e)),
@@ -166,18 +173,18 @@ impl DockerDriver {
         let mut containers = self.containers_with_label_problems().into_iter().into_set();
         // The inspection after a task's only event of health may have failed.
         containers.extend(self.control.unready_tasks().into_iter().map(ContainerId::new));
-        for container in containers {
-            self.sync_container(&container).await;
-        }
+        self.sync_unless_locked(containers.into_iter().collect()).await;
 
-        if self.undescribed_endpoints().keys().any(|id| paused.contains_key(id))
-            && let Err(e) = self.sync_containers().await
-        {
-            tracing::debug!("{e}");
+        if self.undescribed_endpoints().keys().any(|id| paused.contains_key(id)) {
+            match self.running_containers().await {
+                Ok(running) => _ = self.sync_unless_locked(running.into_iter().map(|it| it.id).collect()).await,
+                Err(e) => tracing::debug!("{e}"),
+            }
         }
 
         let before = std::mem::replace(paused, self.undescribed_endpoints());
-        let late = paused.iter().filter(|(id, _)| before.contains_key(id));
+        // A container that is still starting misses no network, however long a volume takes to mount.
+        let late = paused.iter().filter(|(id, _)| before.contains_key(id) && !self.control.lacks_namespace(id));
         late.map(|(_, name)| codes::labels_awaited(name)).collect()
     }
 
@@ -233,7 +240,31 @@ fn non_members(swarm: Vec<SwarmNode>, members: &BTreeSet<String>) -> Vec<String>
 
 #[cfg(test)]
 mod tests {
+    use axum::Router;
+
     use super::*;
+    use crate::daemon::tests::add_engine_endpoint;
+    use crate::engine::docker::testing::{add_network, driver_with_dockerd};
+
+    #[tokio::test]
+    async fn waiting_for_labels_is_no_problem_while_the_container_still_starts() {
+        let dir = tempfile::tempdir().unwrap();
+        let docker = driver_with_dockerd(dir.path(), Router::new().fallback(async || "[]"));
+        add_network(&docker, "shop");
+        let (control, starting, running) = (docker.control.clone(), Id([1; 32]), Id([2; 32]));
+        let added = blocking(move || {
+            for (id, is_moved) in [(starting, false), (running, true)] {
+                add_engine_endpoint(&control, &control.all_networks()[0].id, id, is_moved);
+                control.pause_for_labels(&id)?;
+            }
+            Ok(())
+        });
+        added.await.unwrap();
+
+        let mut paused = BTreeMap::new();
+        assert_eq!(docker.retry_labels(&mut paused).await, []);
+        assert_eq!(docker.retry_labels(&mut paused).await, [codes::labels_awaited(running.short())]);
+    }
 
     #[test]
     fn hosts_are_known_by_name_or_address() {

@@ -53,7 +53,7 @@ impl DockerDriver {
             // the caller finds by the network namespace. Inspect no others: that blocks while one starts or stops.
             if described.endpoints.is_empty() {
                 // Skip a container that cannot be inspected, such as one that was removed meanwhile.
-                let Ok(inspected) = self.container(&container.id).await else { continue };
+                let Ok(inspected) = self.inspect_unless_locked(&container.id).await else { continue };
                 let namespace = blocking(move || Ok(declared::namespace_of(inspected.pid()))).await;
                 described.namespace = namespace.ok().flatten();
             }

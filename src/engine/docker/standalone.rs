@@ -9,7 +9,8 @@ use hyper::Method;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::{AddressAllocator, COMPOSE_PROJECT_LABEL, Id, NetworkRecord};
+use vxmesh_controlplane::tables::{AddressAllocator, COMPOSE_PROJECT_LABEL, Id, MAX_NAME_LEN, NetworkRecord};
+use vxmesh_datapath::core::limits::abridge::abridge;
 
 use super::adoption::NetworkBinding;
 use super::api::DockerApiError;
@@ -17,10 +18,11 @@ use super::ids::DockerNetworkId;
 use super::inspect::{COMPOSE_ONE_OFF_LABEL, is_one_off};
 use super::ipam::IPAM_ADDRESS_SPACE;
 use super::network_list::{
-    MUST_MATCH_LABEL, NAMED_SUBNETS_LABEL, NetworkListItem, is_provisional, list_networks, provisional,
+    MUST_MATCH_LABEL, NAMED_SUBNETS_LABEL, NetworkListItem, driver_of_namesake, is_provisional, list_networks,
+    provisional,
 };
 use super::network_settings::has_subnet;
-use super::state::{DockerDriver, provide_network};
+use super::state::{DockerDriver, RefusedOffer, provide_network};
 use super::{ids, messages, options};
 use crate::client::encode;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
@@ -58,6 +60,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
         declined.retain(|id, _| known.contains(id));
         docker.known().unlisted_since.retain(|id, _| known.contains(id));
         docker.known().offered_at.retain(|id, _| known.contains(id));
+        docker.known().refused_offers.retain(|id, _| known.contains(id));
         job.run(async { docker.reconcile_networks(&mut declined).await.or_else(DockerApiError::unless_away) }).await;
     }
 }
@@ -216,6 +219,7 @@ impl DockerDriver {
     async fn review_docker_networks(&self, listed: Vec<NetworkListItem>) -> BTreeSet<Id> {
         let mut in_docker = BTreeSet::new();
         let mut conflicts = Vec::new();
+        let mut unnamed = Vec::new();
         for of_docker in listed {
             let id = match self.binding(&of_docker.id) {
                 NetworkBinding::Named(record) | NetworkBinding::Unnamed(record) => record.id,
@@ -245,7 +249,7 @@ impl DockerDriver {
                 None => {
                     in_docker.insert(id);
                     // Docker does not tell a driver a new network's name, so the cluster learns it here.
-                    self.name_network(id, of_docker).await;
+                    unnamed.extend(self.name_network(id, of_docker).await);
                 }
                 // A network of Swarm cannot be created in this dockerd, so only report the conflict.
                 Some(older) if older.allocator == AddressAllocator::Engine => {
@@ -262,7 +266,9 @@ impl DockerDriver {
             }
         }
         self.known().unlisted_since.extend(in_docker.iter().map(|id| (*id, None)));
+        self.known().refused_offers.retain(|id, _| !in_docker.contains(id));
         self.known().name_conflicts = conflicts;
+        self.known().unnamed_networks = unnamed;
         in_docker
     }
 
@@ -373,6 +379,7 @@ impl DockerDriver {
             // The name must be final and its own. It is provisional until the host that created the network has
             // learned the real one, and of two networks with one name only the older is created.
             if is_provisional(&network.name) || self.older_namesake(&network.id, &network.name).is_some() {
+                self.known().refused_offers.remove(&network.id);
                 continue;
             }
 
@@ -381,10 +388,18 @@ impl DockerDriver {
             }
 
             match self.create_in_docker(&network).await {
-                Ok(()) => tracing::info!(network = network.name, "created in Docker"),
+                Ok(()) => {
+                    self.known().refused_offers.remove(&network.id);
+                    tracing::info!(network = network.name, "created in Docker");
+                }
                 // The cluster has removed the network meanwhile, so there is nothing to retry.
                 Err(DockerApiError::Refused(..)) if self.control.known_network(&network.id).is_none() => {}
                 Err(DockerApiError::Refused(_, why)) => {
+                    // The status does not tell a namesake from other causes, and differs between Docker's versions.
+                    let namesake_driver = driver_of_namesake(&self.api, &network.name).await?;
+                    let refused = RefusedOffer { why: abridge(&why), namesake_driver };
+                    self.known().refused_offers.insert(network.id, refused);
+
                     let next = (network.clone(), Instant::now() + REFUSED_NETWORK_BACKOFF);
                     let is_first_refusal = declined.insert(network.id, next).is_none();
                     if is_first_refusal {
@@ -397,12 +412,9 @@ impl DockerDriver {
         Ok(())
     }
 
-    /// Gives a network that was created here the name that Docker has for it.
-    async fn name_network(&self, id: Id, listed: NetworkListItem) {
-        let record = self.control.known_network(&id);
-        if !record.is_some_and(|record| is_provisional(&record.name)) {
-            return;
-        }
+    /// Gives a network that was created here the name that Docker has for it. Returns the problem if that fails.
+    async fn name_network(&self, id: Id, listed: NetworkListItem) -> Option<ActiveProblem> {
+        let record = self.control.known_network(&id).filter(|record| is_provisional(&record.name))?;
         let control = self.control.clone();
         let name = listed.name.clone();
         let named = blocking(move || {
@@ -411,9 +423,18 @@ impl DockerDriver {
                 record.labels = listed.cluster_labels();
             })
         });
-        if let Err(e) = named.await {
-            tracing::warn!("Docker network {name} has a different name on other hosts: {e}");
+        let failure = named.await.err()?;
+        tracing::debug!("cannot give network {} the name {name}: {failure}", record.name);
+
+        // No container is ever on a placeholder, so no other host needs its name.
+        if record.is_placeholder() {
+            return None;
         }
+        let why = match name.len() > MAX_NAME_LEN {
+            true => format!("its name has more than {MAX_NAME_LEN} characters"),
+            false => abridge(&failure.to_string()),
+        };
+        Some(codes::network_unnamed(abridge(&name), why))
     }
 
     /// Removes a network from this host's Docker, unless containers use it.

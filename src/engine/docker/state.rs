@@ -60,6 +60,10 @@ pub(super) struct DockerDriverState {
     pub(super) unlisted_since: BTreeMap<Id, Option<Instant>>,
     /// When the daemon last asked dockerd to create each of them.
     pub(super) offered_at: BTreeMap<Id, Instant>,
+    /// Those that dockerd has refused to create, and still lacks.
+    pub(super) refused_offers: BTreeMap<Id, RefusedOffer>,
+    /// The problems of this Docker's networks whose names the cluster has refused.
+    pub(super) unnamed_networks: Vec<ActiveProblem>,
     /// When dockerd last called about a network that a user is creating.
     pub(super) user_created_at: Option<Instant>,
     /// When dockerd last removed a container of each Compose project, if that was recently.
@@ -79,6 +83,14 @@ pub(super) struct DockerDriverState {
     pub(super) stopping: BTreeSet<Id>,
     /// Why sockets are missing.
     pub(super) socket_problems: BTreeMap<DockerSocketRole, ActiveProblem>,
+}
+
+/// Why dockerd has not created one of the cluster's networks.
+#[derive(Clone, Debug)]
+pub(super) struct RefusedOffer {
+    pub(super) why: String,
+    /// The driver of Docker's own network with that name, if it has one.
+    pub(super) namesake_driver: Option<String>,
 }
 
 /// Somebody has opened the proxy's socket to all users, and the daemon has closed it again.

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use vxmesh_controlplane::tables::NewNetwork;
@@ -15,6 +16,12 @@ pub(super) fn driver_with_dockerd(dir: &Path, dockerd: Router) -> Arc<DockerDriv
     tokio::spawn(crate::host::http::unix::serve(listener, dockerd, 1024, std::future::pending()));
     let (control, _events) = crate::daemon::tests::control(dir);
     Arc::new(DockerDriver::new(control, &socket).unwrap())
+}
+
+/// For a test whose dockerd leaves a request unanswered. Its result must not depend on the other requests' speed.
+pub(super) fn shorten_timeout(docker: &mut Arc<DockerDriver>) {
+    let api = &mut Arc::get_mut(docker).unwrap().api;
+    *api = api.with_timeout(Duration::from_millis(200));
 }
 
 /// Creates a network of ours, whose id in Docker is its name.

@@ -1,4 +1,4 @@
-//! Inspects containers again whose inspection has failed, and makes a second failure a problem.
+//! Inspects containers again whose inspection has failed, and makes a second error a problem.
 
 use std::time::Duration;
 
@@ -20,6 +20,11 @@ impl DockerDriver {
         if matches!(failure, DockerApiError::Refused(404, _)) {
             return self.end_inspection_retries(id);
         }
+        self.schedule_inspection(id);
+    }
+
+    /// Has a container inspected again, and then synced in the order of dockerd's events.
+    pub(super) fn schedule_inspection(&self, id: &ContainerId) {
         self.update_record(id, |record| {
             if record.inspection == InspectionState::NoRetryNeeded {
                 record.inspection = InspectionState::FailedOnce;
@@ -50,7 +55,8 @@ impl DockerDriver {
     }
 
     /// Inspects the containers whose inspection has failed before, and returns those for which it succeeds now. A
-    /// second failure is a problem, unless the container has stopped, was removed, or is on none of our networks.
+    /// second error from dockerd is a problem, unless the container has stopped, was removed, or is on none of our
+    /// networks.
     async fn inspect_again(&self) -> Vec<ContainerId> {
         let failed = self.known().containers.ids_where(|record| record.inspection != InspectionState::NoRetryNeeded);
         if failed.is_empty() {
@@ -72,6 +78,8 @@ impl DockerDriver {
                 // Its retries end once the task of the events has synced it.
                 Ok(_) => readable.push(id),
                 Err(DockerApiError::Refused(404, _)) => self.end_inspection_retries(&id),
+                // dockerd answers no inspection during a `docker cp` or a slow start, which may take any time.
+                Err(DockerApiError::Away(..)) => {}
                 Err(e) => {
                     let problem = codes::container_unreadable(listed.name(), e);
                     self.update_record(&id, |record| record.inspection = InspectionState::FailedAgain(problem));
@@ -89,7 +97,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::engine::docker::testing::{add_network, driver_with_dockerd};
+    use crate::engine::docker::testing::{add_network, driver_with_dockerd, shorten_timeout};
 
     #[tokio::test]
     async fn only_a_container_with_an_endpoint_that_is_unreadable_twice_is_a_problem() {
@@ -127,5 +135,27 @@ mod tests {
 
         assert_eq!(docker.inspect_again().await, [ContainerId::new("fixed")]);
         assert_eq!(problems(), [codes::container_unreadable("broken", "Docker says: layer is missing")]);
+    }
+
+    #[tokio::test]
+    async fn an_inspection_that_only_times_out_is_repeated_and_no_problem() {
+        let dockerd = Router::new().fallback(async |uri: Uri| {
+            let networks = json!({ "ours": { "NetworkID": "ours", "EndpointID": "e" } });
+            if uri.path().ends_with("/locked/json") {
+                std::future::pending::<()>().await;
+            }
+            json!([{ "Id": "locked", "NetworkSettings": { "Networks": networks } }]).to_string()
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let mut docker = driver_with_dockerd(dir.path(), dockerd);
+        shorten_timeout(&mut docker);
+        add_network(&docker, "ours");
+        let id = ContainerId::new("locked");
+        docker.known().containers.add(&id);
+        docker.schedule_inspection(&id);
+
+        assert_eq!(docker.inspect_again().await, []);
+
+        assert_eq!(docker.known().containers.get(&id).unwrap().inspection, InspectionState::FailedOnce);
     }
 }

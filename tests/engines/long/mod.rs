@@ -4,6 +4,7 @@ mod bridge_subnet;
 mod compose_edits;
 mod compose_seeds;
 mod costs;
+mod end_state;
 mod ipam;
 mod life;
 mod losses;

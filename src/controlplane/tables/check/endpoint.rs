@@ -8,12 +8,21 @@ use vxmesh_datapath::wire::mac::Mac;
 
 use crate::compact::OrderBy;
 use crate::tables::endpoint::{MAX_ALLOWED_PREFIXES, single};
-use crate::tables::name::{check_name, check_not_localhost};
+use crate::tables::name::{MAX_NAME_LEN, check_name, check_not_localhost, has_name_syntax};
 use crate::tables::network::rfc3339;
 use crate::tables::{EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndpoint, Refusal, Tables, listed};
 
 /// The most aliases that an endpoint takes over from a container engine.
-const MAX_ENGINE_ALIASES: usize = 32;
+pub const MAX_ENGINE_ALIASES: usize = 32;
+
+/// Why an endpoint lacks a name that its engine has for the container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissingName {
+    TooLong,
+    TooManyAliases,
+    /// Nothing keeps the endpoint from having it, so the engine's description has not been applied.
+    Undescribed,
+}
 
 impl Tables {
     /// Validates a new endpoint of this host on `network`, and adds it to the tables. Chooses its name, MAC address and
@@ -155,6 +164,21 @@ impl Tables {
             }
         }
         (name, usable_aliases)
+    }
+
+    /// Why an endpoint lacks `name`, which its engine has for the container. `None` if it has the name, or has lost
+    /// nothing: a service answers in its place, or the name is invalid whatever its length.
+    pub fn missing_name(&self, endpoint: &EndpointRecord, name: &str) -> Option<MissingName> {
+        if endpoint.name == name || endpoint.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name)) {
+            return None;
+        }
+        if name.len() > MAX_NAME_LEN && has_name_syntax(name) {
+            return Some(MissingName::TooLong);
+        }
+
+        self.check_dns_name(self.network_of(endpoint)?, name, false).ok()?;
+        let is_full = endpoint.aliases.len() >= MAX_ENGINE_ALIASES;
+        Some(if is_full { MissingName::TooManyAliases } else { MissingName::Undescribed })
     }
 
     /// Checks that an endpoint may have these addresses.

@@ -3,3 +3,5 @@
 mod endpoint;
 mod network;
 mod service;
+
+pub use endpoint::{MAX_ENGINE_ALIASES, MissingName};

@@ -132,6 +132,8 @@ pub(in crate::daemon) struct DaemonState {
     pub(in crate::daemon) engine_ports: EnginePorts,
     /// The names of the containers that see IPv6 clients as the gateway of Docker's bridge, by one endpoint of each.
     pub(in crate::daemon) containers_with_hidden_clients: BTreeMap<Id, String>,
+    /// What differs in Docker from what should be, and does too little harm to be a problem.
+    pub(in crate::daemon) docker_notes: Vec<String>,
     /// `log-level`, as of the last SIGHUP.
     pub(in crate::daemon) log_level: LogLevel,
     /// `uplink`, as of the last SIGHUP.
@@ -178,6 +180,7 @@ impl DaemonState {
             allow_privileged_ports: options.allow_privileged_ports.clone(),
             engine_ports,
             containers_with_hidden_clients: BTreeMap::new(),
+            docker_notes: Vec::new(),
             log_level: options.log_level,
             uplink: options.uplink,
             config_file: None,

@@ -1,5 +1,7 @@
 //! Problems of Docker and Podman.
 
+use vxmesh_controlplane::tables::{MAX_ENGINE_ALIASES, MAX_NAME_LEN};
+
 use super::row::problems;
 
 problems! {
@@ -99,6 +101,21 @@ problems! {
             Because "a Swarm network has the same name"
             When "if that swarm no longer exists"
             Do "wait a minute, or remove the old network's containers and run `vxmesh network rm {network}`";
+        /// In a cluster of one host, this is a note.
+        Host network_shadowed[network](driver, why) unless overlay_namesake =>
+            "Docker's {driver} network {network} on this host hides the cluster's network {network}"
+            So "its containers cannot reach those on other hosts"
+            Why "{why}"
+            When "to use the cluster's network"
+            Do "remove the containers on the {driver} network, run `docker network rm {network}`, and recreate them"
+            When "to keep both"
+            Do "run `vxmesh network rm {network}` and recreate it under another name";
+        /// In a cluster of one host, this is a note.
+        Host network_unnamed[network](why) unless disk | host_removed =>
+            "Docker network {network} on this host cannot be shared with other hosts"
+            Why "{why}"
+            When "if Compose has generated the name"
+            Do "set the network's `name:`, or use a shorter project name";
         Host network_options_unknown[network](label) =>
             "network {network} did not get encryption or rules from its driver_opts"
             Because "the Podman API socket discards these options"
@@ -128,6 +145,17 @@ problems! {
         Host container_unreadable[container](why) unless docker_away => "container {container} cannot be inspected"
             So "its names, labels and health may be missing or out of date"
             Why "{why}";
+        Host container_incomplete[container](network, harm, why) unless container_undescribed | container_unreadable =>
+            "container {container} is only partly attached to network {network}"
+            So "{harm}"
+            Why "{why}"
+            Do "run `docker restart {container}`";
+        /// In a cluster of one host, this is a note. Names that Docker or Compose has generated are not reported.
+        Host aliases_left_out[container](network, aliases) =>
+            "some aliases of container {container} on network {network} do not resolve on other hosts"
+            Because "a container can have {MAX_ENGINE_ALIASES} aliases of up to {MAX_NAME_LEN} characters on a \
+                network, which leaves out {aliases}"
+            Do "recreate the container with fewer or shorter aliases";
         Host labels_awaited[endpoint]() =>
             "endpoint {endpoint} has no network until dockerd reports its container's labels"
             Because "the labels may contain rules"

@@ -1,0 +1,82 @@
+//! Containers and networks end up as they should be, or `status` says why not.
+
+use support::engines::{self, Docker, Host, Underlay};
+use support::wait_until;
+
+use crate::neighbours::runs;
+use crate::swarm::eventually;
+
+const CROWD_SIZE: usize = 150;
+
+/// Stands in for runc, and delays the containers with the variable `STARTS_LATE`. Before Docker 28, that is between
+/// Join and the move of the interface, as for a slow volume. The daemon waits 10 s for that move.
+const SLOW_RUNC: &str = r#"
+cat >/run/bin/slow <<END
+#!/bin/sh
+case " \$* " in *" create "*) grep -qs STARTS_LATE config.json && touch /run/late-\$\$ && sleep 15 ;; esac
+exec $(command -v runc) "\$@"
+END
+chmod +x /run/bin/slow
+mv /run/bin/slow /run/bin/runc
+"#;
+
+fn cluster(underlay: &Underlay) -> [Host; 2] {
+    let [a, b] = [1, 2].map(|number| Host::start(underlay, number));
+    [&a, &b].into_iter().for_each(Host::start_vxmesh);
+    let token = a.run("vxmesh cluster token --quiet");
+    b.run(&format!("vxmesh cluster join --token {token} {}:7947", a.address()));
+    [a, b]
+}
+
+/// The crowd is on the second host, which has Docker 26 in `tests/long`.
+#[test]
+#[ignore = "tests/long runs it"]
+fn a_crowd_of_containers_that_start_at_once_all_get_their_names() {
+    need!(engines::can_run());
+    let [other, host] = &cluster(&Underlay::new());
+    need!(runs(host, Docker::Oldest));
+    other.run("vxmesh network create shop");
+    eventually(other, "docker network inspect shop");
+    other.run("docker run --detach --name db --network shop busybox web");
+    eventually(host, "docker network inspect shop");
+    host.run(SLOW_RUNC);
+
+    let names = Vec::from_iter((0..CROWD_SIZE).map(|number| format!("app{number}")));
+    for (number, name) in names.iter().enumerate() {
+        let delay = if number % 4 == 0 { "--env STARTS_LATE=1" } else { "" };
+        host.run(&format!("docker create --name {name} --network shop {delay} busybox sleep 9999"));
+    }
+    host.run(&format!("echo {} | xargs -n 1 -P {CROWD_SIZE} docker start", names.join(" ")));
+    assert_eq!(host.run("ls /run/late-* | wc -l"), CROWD_SIZE.div_ceil(4).to_string());
+
+    for name in &names {
+        eventually(host, &format!("docker exec {name} ping -c 1 -w 2 db"));
+        eventually(other, &format!("docker exec db ping -c 1 -w 2 {name}"));
+    }
+    eventually(host, "vxmesh status --check");
+    let log = host.run("cat /var/log/vxmesh.log");
+    assert!(!log.contains("container_incomplete") && !log.contains("container_unreadable"), "{log}");
+}
+
+/// The steps are those of docs/engines/reverse-proxy.md.
+#[test]
+#[ignore = "tests/long runs it"]
+fn a_bridge_that_hides_the_clusters_network_is_reported_until_its_containers_have_moved() {
+    need!(engines::can_run());
+    let [a, b] = &cluster(&Underlay::new());
+    let traefik = "docker run --detach --name traefik --network proxy busybox web";
+    a.run(&format!("docker network create proxy; {traefik}"));
+
+    let said = a.run("vxmesh network create proxy 2>&1");
+    assert!(said.contains("already has a bridge network named proxy"), "{said}");
+    a.wait_problem("network_shadowed", &["already exists", "`docker network rm proxy`"]);
+    eventually(b, "docker network inspect proxy");
+    b.run("docker run --detach --name wiki --network proxy busybox web");
+    assert!(!b.has_problem("network_shadowed", &[]));
+
+    a.run("docker rm --force traefik; docker network rm proxy");
+    eventually(a, "docker network inspect --format '{{.Driver}}' proxy | grep vxmesh");
+    a.run(traefik);
+    eventually(a, "docker exec traefik get wiki | grep .");
+    wait_until("the problem is over", || !a.has_problem("network_shadowed", &[]));
+}
