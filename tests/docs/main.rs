@@ -65,7 +65,7 @@ const NOT_RUN: &[(&str, usize)] = &[
     // The diagram.
     ("docs/start/concepts.md", 1),
     // The build of the packages, ufw and firewalld.
-    ("docs/start/install.md", 3),
+    ("docs/start/install.md", 5),
 ];
 
 const OWN_TEST: [&str; 9] = [

@@ -16,18 +16,22 @@ docker commit --change 'CMD ["web", "6379"]' $(docker create busybox) redis
 "#;
 
 /// Follows this page or the README until it has created the service. `add_nginx` makes that image.
-pub(super) fn hosts_with_service(page: &mut Reader, underlay: &Underlay, add_nginx: fn(&Host)) -> [Host; 2] {
+pub(super) fn hosts_with_service(page: &mut Reader, underlay: &Underlay, add_nginx: impl Fn(&Host)) -> [Host; 2] {
     let hosts = compose_hosts(underlay, |host| {
         add_nginx(host);
         host.run(IMAGES);
     });
 
     page.make_cluster(hosts.each_ref());
+    create_service(page, &hosts);
+    hosts
+}
+
+pub(super) fn create_service(page: &mut Reader, hosts: &[Host; 2]) {
     page.run(&hosts[0]);
-    for host in &hosts {
+    for host in hosts {
         eventually(host, "docker network inspect shop && vxmesh service inspect web");
     }
-    hosts
 }
 
 fn in_shop(host: &Host, script: &str) -> String {
@@ -38,18 +42,33 @@ fn in_shop(host: &Host, script: &str) -> String {
 fn compose_follows_the_page() {
     need!(engines::can_run());
     need!(engines::has_compose());
-    let mut page = Reader::open(PAGE, &[("sleep 10", "true")]);
+    let mut page = open_without_sleep();
     let underlay = Underlay::new();
-    let [a, b] = &hosts_with_service(&mut page, &underlay, Host::add_servers);
+    let hosts = hosts_with_service(&mut page, &underlay, Host::add_servers);
+    follow_from_first_file(&mut page, &underlay, &hosts);
+}
 
+pub(super) fn open_without_sleep() -> Reader {
+    Reader::open(PAGE, &[("sleep 10", "true")])
+}
+
+/// Follows the page from its first Compose file to its end.
+pub(super) fn follow_from_first_file(page: &mut Reader, underlay: &Underlay, [a, b]: &[Host; 2]) {
     let up = format!("cd\n{}", page.next());
     a.run(&up);
     b.run(&up);
     in_shop(a, &page.next());
-    serves(&underlay, [a, b], 8080, 4);
+    serves(underlay, [a, b], 8080, 4);
     underlay.run("curl --silent --max-time 5 192.0.2.2:8080 | grep ' 192.0.2.254$'");
 
     eventually(a, "test $(vxmesh service ps web | grep -c shop-web-) = 4");
+
+    // The page's check shows a second database, and its remedy removes that.
+    let count_databases = format!("test $({} | wc -l) =", page.next().trim());
+    in_shop(b, "docker compose up -d db");
+    eventually(b, &format!("{count_databases} 2"));
+    in_shop(b, "docker compose rm --stop --force db");
+    eventually(b, &format!("{count_databases} 1"));
 
     // Compose's names work in diagnoses, but are too vague for a change.
     eventually(b, "vxmesh explain web db:6379");
@@ -59,7 +78,7 @@ fn compose_follows_the_page() {
     in_shop(b, &page.next());
     in_shop(b, &page.next());
     assert_eq!(b.run("docker ps --format '{{.Image}}'"), "nginx:1.29-alpine\nnginx:1.29-alpine");
-    serves(&underlay, [a, b], 8080, 4);
+    serves(underlay, [a, b], 8080, 4);
 
     in_shop(b, &page.next());
     in_shop(b, "docker compose run --rm web sh -c 'get db 6379 | grep . && ! ping -c 1 -w 1 192.0.2.254'");
@@ -69,7 +88,7 @@ fn compose_follows_the_page() {
     eventually(b, "docker network inspect blog_default");
     in_shop(b, &up);
     page.run(b);
-    serves(&underlay, [a, b], 8081, 2);
+    serves(underlay, [a, b], 8081, 2);
     for network in ["shop", "blog_default"] {
         b.run(&format!("vxmesh network inspect {network} | grep '\"encrypted\"'"));
     }
@@ -79,13 +98,17 @@ fn compose_follows_the_page() {
     a.run("cd ~/blog; docker compose down");
     eventually(a, "docker network inspect blog_default");
     a.run("cd ~/blog; docker compose up -d");
-    serves(&underlay, [a, b], 8081, 1);
+    serves(underlay, [a, b], 8081, 1);
 
-    for host in [a, b] {
-        in_shop(host, "docker compose --profile db down; cd ../blog; docker compose down");
-    }
+    page.run_on_each([a, b]);
     eventually(b, "! vxmesh endpoint ls | grep -e shop -e blog");
     page.run(b);
+
+    // The proxy's page overwrites these two files, and must find nothing else.
+    for host in [a, b] {
+        assert_eq!(host.run("cd; find blog shop -type f"), "blog/compose.yml\nshop/compose.yml");
+        eventually(host, "! docker network ls | grep -e shop -e blog");
+    }
 }
 
 mod long {
@@ -125,7 +148,7 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
         let hosts =
             hosts_with_service(&mut page, &underlay, |host| _ = host.run(&format!("NGINX={NGINX}{REAL_NGINX}")));
         let blocks: Vec<String> = page.blocks.by_ref().map(|block| block.text).collect();
-        let [up, _database, _edit, update, ..] = &blocks[..] else { panic!("{blocks:?}") };
+        let [up, _database, _check, _edit, update, ..] = &blocks[..] else { panic!("{blocks:?}") };
         let servers = &hosts[..hosts_with_replicas];
         for host in servers {
             host.run(&format!("cd\n{up}"));
@@ -149,6 +172,56 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
         let lost: Vec<_> = requests.iter().filter(|request| request.lost.is_some()).collect();
         println!("{} of {} requests failed", lost.len(), requests.len());
         assert!(lost.is_empty() && requests.len() >= 10_000, "{:?}", &lost[..lost.len().min(10)]);
+    }
+
+    const TRAEFIK: &str = "/usr/local/lib/vxmesh-tests/traefik/bin/traefik";
+    const WITHOUT_REUSE: &str = "--serversTransport.maxIdleConnsPerHost=-1";
+
+    /// Starts Traefik in the namespace of [`attach_client`]. Returns a command that prints the answer to a POST.
+    fn start_traefik(host: &Host, port: u16, option: &str) -> String {
+        let routes = "http: {routers: {web: {rule: 'PathPrefix(`/`)', service: web}}, \
+            services: {web: {loadBalancer: {servers: [{url: 'http://web:80'}]}}}}";
+        std::fs::write(host.file("/run/routes.yml"), routes).unwrap();
+        let options = format!("--entryPoints.web.address=:{port} --providers.file.filename=/run/routes.yml {option}");
+        host.run(&format!("ip netns exec client {TRAEFIK} {options} >/dev/null 2>&1 &"));
+
+        let post = format!("ip netns exec client curl --silent --show-error --fail --data order 127.0.0.1:{port}");
+        eventually(host, &post);
+        post
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn traefik_follows_the_weights_only_without_reuse_and_then_loses_no_request_in_an_update() {
+        need!(engines::can_run().and_then(|()| engines::has_compose()));
+        need!([TRAEFIK, NGINX].into_iter().try_for_each(support::installed));
+        assert!(std::fs::read_to_string(format!("{}/{PAGE}", support::ROOT)).unwrap().contains(WITHOUT_REUSE));
+        // At SIGTERM, nginx exits without waiting for its connections.
+        let image = format!("NGINX={NGINX}{}", REAL_NGINX.replace("SIGQUIT", "SIGTERM"));
+        let mut page = Reader::open(PAGE, &[]);
+        let underlay = Underlay::new();
+        let [host, _] = &hosts_with_service(&mut page, &underlay, |host| _ = host.run(&image));
+        let blocks: Vec<String> = page.blocks.by_ref().map(|block| block.text).collect();
+        let [up, _database, _check, _edit, update, ..] = &blocks[..] else { panic!("{blocks:?}") };
+        host.run(up);
+        eventually(host, "vxmesh service ls | grep 2/2");
+        attach_client(host);
+        host.run("ip -n client link set lo up");
+        let [with_reuse, without_reuse] =
+            [(81, ""), (82, WITHOUT_REUSE)].map(|(port, it)| start_traefik(host, port, it));
+
+        let answer = host.run(&with_reuse);
+        let (backend, _) = answer.split_once(' ').unwrap();
+        host.run(&format!("vxmesh service update web --weight $(docker inspect --format {{{{.Id}}}} {backend})=0"));
+        for _ in 0..10 {
+            assert_eq!(host.run(&with_reuse), answer);
+            assert_ne!(host.run(&without_reuse), answer);
+        }
+
+        let client = format!("until [ -e /run/updated ]; do {without_reuse} || echo lost; done >/run/answers 2>&1 &");
+        in_shop(host, &format!("{client}\n{update}test $? = 0; touch /run/updated; wait"));
+        let answers = host.run("cat /run/answers");
+        assert!(!answers.is_empty() && !answers.contains("lost"), "{answers}");
     }
 
     #[test]

@@ -21,23 +21,24 @@ mod long {
     use std::path::Path;
 
     use support::docs::output::compare;
-    use support::docs::page::Page;
+    use support::docs::page::{Kind, Page};
     use support::engines::{self, Host, Underlay};
     use support::wait_until;
 
     use super::PAGE;
-    use crate::pages::Reader;
-    use crate::pages::compose::hosts_with_service;
     use crate::pages::docker::serves;
+    use crate::pages::{Reader, compose};
+    use crate::swarm::eventually;
 
     #[test]
     #[ignore = "tests/long runs it"]
-    fn the_readme_leads_to_a_service_on_two_hosts_and_explains_its_closed_port() {
+    fn the_readme_leads_to_a_service_on_two_hosts_and_on_through_the_compose_page() {
         need!(engines::can_run());
         need!(engines::has_compose());
         let mut page = Reader::open(PAGE, &[]);
         let underlay = Underlay::new();
-        let [a, b] = &hosts_with_service(&mut page, &underlay, Host::add_servers);
+        let hosts = compose::hosts_with_service(&mut page, &underlay, Host::add_servers);
+        let [a, b] = &hosts;
 
         let up = format!("cd\n{}", page.next());
         a.run(&up);
@@ -51,8 +52,20 @@ mod long {
             host.run("cd ~/shop; docker compose down");
         }
         let explain = format!("! {} 2>&1", page.next().trim());
-        let shown = Page::read(Path::new(support::ROOT), PAGE).blocks.pop().unwrap().text;
+        let blocks = Page::read(Path::new(support::ROOT), PAGE).blocks;
+        let shown = blocks.into_iter().rfind(|block| block.kind == Kind::Output).unwrap().text;
         let shown = shown.replace("host-a", "host-1").replace("host-b", "host-2");
         wait_until(&format!("explain prints {shown}"), || compare(&shown, &a.run(&explain)).is_ok());
+
+        page.run(a);
+        for host in &hosts {
+            eventually(host, "! docker network inspect shop");
+        }
+
+        // The hosts form a cluster already.
+        let mut page = compose::open_without_sleep();
+        page.skip_section();
+        compose::create_service(&mut page, &hosts);
+        compose::follow_from_first_file(&mut page, &underlay, &hosts);
     }
 }
