@@ -24,6 +24,12 @@ jobs:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
+      # tests/install gets Compose 5, Podman 5 and Nomad with it. Their tests would be skipped otherwise.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
       # Ubuntu's kernel denies ordinary users their user namespaces, even in a privileged container.
       - run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
       # A new compiler reuses nothing of the one before.

@@ -29,6 +29,12 @@ jobs:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy
+      # tests/install gets Compose 5, Podman 5 and Nomad with it. Their tests would be skipped otherwise.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
       # Ubuntu's kernel denies ordinary users their user namespaces, even in a privileged container.
       - run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
       # A new compiler reuses nothing of the one before.
@@ -42,7 +48,14 @@ jobs:
           key: long-${{ matrix.parts }}-${{ steps.rustc.outputs.version }}-${{ hashFiles('**/Cargo.lock', 'Cargo.toml') }}
           restore-keys: long-${{ matrix.parts }}-${{ steps.rustc.outputs.version }}-
       - if: matrix.parts == 'fuzz'
-        run: rustup toolchain install nightly --profile minimal && cargo install --locked cargo-fuzz
+        run: cargo install --locked cargo-fuzz
+      # The gate passes without some programs, and tests/long without any. So this step is the one that notices.
+      - if: matrix.parts == 'tests'
+        name: Install all programs of the tests
+        shell: bash
+        run: |
+          tests/install long | tee "$RUNNER_TEMP/install.log"
+          ! grep -E '^(MISSING|not installed|could not install)' "$RUNNER_TEMP/install.log"
       - run: tests/long ${{ matrix.parts }}
       - if: failure()
         uses: actions/upload-artifact@v6
