@@ -3,13 +3,14 @@
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 
+use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
 use vxmesh::api::Endpoint;
 
-use support::dns::{ELSEWHERE, Manner, Upstream, can, code, data, dig, host, wait_name};
+use support::dns::{ELSEWHERE, Manner, Upstream, can, code, data, dig, host, last_address, query, wait_name};
 use support::host::{Host, binary};
 use support::lab::{Family, Pair};
 use support::netns::{Netns, Output};
-use support::wait_until;
+use support::{CONVERGENCE_WAIT, resumed, wait_until};
 
 const LOCAL: Ipv4Addr = Ipv4Addr::LOCALHOST;
 
@@ -87,6 +88,28 @@ fn the_gateway_answers_too() {
         assert_eq!(asked(gateway, "side"), "", "another network's");
     }
     assert_eq!(asked("10.2.0.1", "side"), "10.2.0.2\n");
+}
+
+/// wireguard-go joins a client's queries in this way.
+#[test]
+fn the_gateway_answers_each_query_of_a_super_frame() {
+    need!(can());
+    let host = host(&["127.0.0.1"]);
+    host.ok("network create red --subnet 10.1.0.0/24");
+    let container = Netns::new("box");
+    attach(&host, "red", &container, "web", "--ip 10.1.0.2");
+    let socket = container.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    socket.set_read_timeout(Some(CONVERGENCE_WAIT)).unwrap();
+    let query = query("web");
+    setsockopt(&socket, UdpGsoSegment, &(query.len() as i32)).unwrap();
+
+    socket.send_to(&query.repeat(2), "10.1.0.1:53").unwrap();
+
+    for _ in 0..2 {
+        let mut answer = [0; 512];
+        let len = resumed(|| socket.recv(&mut answer)).unwrap();
+        assert_eq!(last_address(&answer[..len]).unwrap(), Ipv4Addr::new(10, 1, 0, 2));
+    }
 }
 
 #[test]

@@ -3,6 +3,8 @@
 
 use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::wire::frame::{View, protocol};
+use crate::wire::gso::Split;
+use crate::wire::vnet::Gso;
 
 /// The domain of all names of the cluster. Programs that look up a name without a dot only in search domains find
 /// `db` as `db.vxmesh.internal`. ICANN reserves `internal` for private use, so no public name collides.
@@ -14,6 +16,18 @@ const DNS_UDP_HEADER_LEN: usize = 8;
 /// Whether a frame to the gateway looks like a query. Only checks the headers.
 pub fn is_question(view: &View) -> bool {
     view.protocol == protocol::UDP && !view.fragment && view.ports.1 == GATEWAY_DNS_PORT
+}
+
+/// Copies each query of a frame into a frame of its own. Only a super-frame has several.
+pub(crate) fn queries(frame: &[u8], view: &View, gso: Option<Gso>) -> Vec<Vec<u8>> {
+    let Some(split) = gso.and_then(|gso| Split::new(frame, view, gso)) else { return vec![frame.to_vec()] };
+
+    let mut queries = vec![vec![0; split.segment_len()]; split.segments()];
+    for (index, query) in queries.iter_mut().enumerate() {
+        let len = split.write(index, query);
+        query.truncate(len);
+    }
+    queries
 }
 
 /// The UDP datagram in a query's frame, with its header.
@@ -51,12 +65,26 @@ mod tests {
     use super::*;
     use crate::wire::checksum;
     use crate::wire::testing::{Packet, Sum};
+    use crate::wire::vnet::Kind;
 
     fn question(v6: bool) -> (Vec<u8>, View) {
         let packet = Packet { v6, ports: (40_000, 53), ..Packet::udp(b"a question") };
         let frame = packet.build(Sum::Complete);
         let view = View::parse(&frame).unwrap();
         (frame, view)
+    }
+
+    #[test]
+    fn a_super_frame_is_split_into_its_queries() {
+        for v6 in [false, true] {
+            let frame = Packet { v6, ports: (40_000, 53), ..Packet::udp(b"firstotherend") }.build(Sum::Partial);
+            let view = View::parse(&frame).unwrap();
+
+            let queries = queries(&frame, &view, Some(Gso { kind: Kind::of(&view).unwrap(), size: 5 }));
+
+            let messages = Vec::from_iter(queries.iter().map(|query| message(query, &View::parse(query).unwrap())));
+            assert_eq!(messages, [&b"first"[..], b"other", b"end"]);
+        }
     }
 
     #[test]

@@ -95,16 +95,13 @@ impl OverlayState {
         FrameVerdict::Reply(None)
     }
 
-    /// Checks and rate-limits a container's DNS query to the gateway.
+    /// Checks and rate-limits a container's DNS query to the gateway. A super-frame has several: a VPN such as
+    /// wireguard-go joins a client's queries for A and AAAA.
     fn dns_query(&mut self, arrival: FrameContext, port: PortId, frame: &[u8]) -> FrameVerdict {
-        let FrameContext { offload, now, .. } = arrival;
-        if offload.gso.is_some() {
-            return FrameVerdict::Drop(DropReason::GatewayClosed); // no resolver does that
-        }
         if !arrival.udp_checksum_ok(frame) {
             return FrameVerdict::Drop(arrival.malformed());
         }
-        match self.dns_limiter.take(port, now, 1) {
+        match self.dns_limiter.take(port, arrival.now, arrival.frames()) {
             true => FrameVerdict::Question,
             false => FrameVerdict::Drop(DropReason::QuestionRate),
         }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use super::{BatchEnd, MAX_TURN_BYTES, MAX_TURN_FRAMES, ShardForwarder, trace};
 use crate::core::Now;
 use crate::core::connections::{ConnectionKey, ObservedFrame, TapDirection, is_refused_flood};
+use crate::core::frames::gateway_dns;
 use crate::core::plan::{ForwardTarget, Plan, PortId};
 use crate::core::shard::ShardId;
 use crate::core::stats::drops::DropReason;
@@ -267,7 +268,8 @@ impl ShardForwarder {
             // A DNS query to the gateway, which the resolver answers.
             FrameVerdict::Question => {
                 let (_, frame) = self.outbox.read(len);
-                self.dns_queries.push((id, frame.to_vec()));
+                let queries = gateway_dns::queries(frame, view, offload.gso);
+                self.dns_queries.extend(queries.into_iter().map(|query| (id, query)));
             }
             // The switch has written an answer to the sender: an ARP reply, say, or an ICMP error for a dropped frame.
             FrameVerdict::Reply(drop_reason) => {

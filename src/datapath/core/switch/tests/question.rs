@@ -1,5 +1,6 @@
 use super::*;
 use crate::wire::testing::{Packet, Sum};
+use crate::wire::vnet::Kind;
 
 /// A DNS question of A to its gateway, with the checksum in this state.
 fn question(lab: &SwitchLab, v6: bool, sum: Sum) -> Vec<u8> {
@@ -55,4 +56,16 @@ fn questions_of_one_container_are_limited() {
     let asked = verdicts.iter().filter(|v| **v == FrameVerdict::Question).count();
     assert_eq!(asked, 1000, "the burst");
     assert_eq!(verdicts[1099], FrameVerdict::Drop(DropReason::QuestionRate));
+}
+
+#[test]
+fn each_question_of_a_super_frame_counts_for_the_limit() {
+    let mut lab = SwitchLab::closed();
+    let mut frame = question(&lab, false, Sum::Zero);
+    let two_questions = Offload::super_frame(Kind::Udp, 5, &View::parse(&frame).unwrap());
+
+    let verdicts = Vec::from_iter((0..501).map(|_| lab.offloaded(A, &mut frame, two_questions)));
+
+    assert!(verdicts[..500].iter().all(|verdict| *verdict == FrameVerdict::Question));
+    assert_eq!(verdicts[500], FrameVerdict::Drop(DropReason::QuestionRate));
 }
