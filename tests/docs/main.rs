@@ -262,6 +262,45 @@ fn a_host_with_forwarded_ports_joins_the_server() {
     hosts.prepare(0, "until vxmesh ping host-b; do sleep 0.1; done");
 }
 
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn a_host_with_only_tcp_443_joins_over_openvpn() {
+        need!(can_run().and_then(|()| ["nft", "openssl", "openvpn"].into_iter().try_for_each(support::tool)));
+        let mut page = with_pasted_token("docs/features/nat-traversal.md");
+        let section = block_with(&page, "openssl req").section;
+        page.blocks.retain(|block| block.section == section);
+        let [key, server, client, join] = &page.blocks[..] else { panic!("{:?}", page.blocks) };
+        let only_443 = "chain out { type filter hook forward priority 0; policy drop; \
+            tcp dport 443 accept; tcp sport 443 accept; }";
+        let mut hosts = server_and_home(only_443);
+
+        for (host, role) in [(0, "server"), (1, "client")] {
+            hosts.prepare(host, &format!("{} | cut -d = -f 2 >{role}.fingerprint", key.text.trim()));
+        }
+        for (host, block, role, peer) in [(0, server, "server", "client"), (1, client, "client", "server")] {
+            // What the reader pastes, and what OpenVPN's unit does.
+            let start = format!(
+                "sed -i s/{}_FINGERPRINT/$(cat {peer}.fingerprint)/ /etc/openvpn/{role}/vxmesh.conf
+                openvpn --daemon --log /var/log/openvpn --cd /etc/openvpn/{role} --config vxmesh.conf",
+                peer.to_uppercase()
+            );
+            hosts.prepare(host, &block.text.replace(&format!("systemctl enable --now openvpn-{role}@vxmesh"), &start));
+        }
+        hosts.prepare(0, "vxmesh cluster token --quiet >token");
+        hosts.prepare(1, "until ping -c 1 -w 1 10.8.0.1; do sleep 0.1; done");
+        hosts.prepare(1, &join.text);
+
+        hosts.prepare(0, "vxmesh network create app; ip netns add web; vxmesh attach app --netns web");
+        hosts.prepare(1, "until vxmesh network inspect app; do sleep 0.1; done");
+        hosts.prepare(1, "ip netns add client; vxmesh attach app --netns client");
+        hosts.prepare(1, "until ip netns exec client ping -c 1 -w 1 -s 4000 web; do sleep 0.1; done");
+        hosts.prepare(0, "until vxmesh status --cluster --check; do sleep 0.1; done");
+    }
+}
+
 #[test]
 fn a_dead_host_is_replaced_and_a_lost_quorum_recovered() {
     need!(can_run());

@@ -10,9 +10,11 @@ mod in_container;
 mod lxc;
 mod machines;
 mod podman;
+mod prometheus;
 mod readme;
 mod reverse_proxy;
 mod rootless;
+mod wireguard;
 
 use std::fs;
 use std::path::Path;
@@ -21,8 +23,10 @@ use std::vec;
 use support::docs::page::{Block, Kind, Page};
 use support::engines::{self, COMPOSE, Docker, Host, Underlay};
 
+use crate::swarm::eventually;
+
 /// The pages with blocks that only the tests here run.
-const PAGES: [&str; 10] = [
+const PAGES: [&str; 12] = [
     "README.md",
     "docs/engines/cni.md",
     "docs/engines/compose.md",
@@ -32,6 +36,8 @@ const PAGES: [&str; 10] = [
     "docs/engines/podman.md",
     "docs/engines/reverse-proxy.md",
     "docs/engines/vms.md",
+    "docs/features/published-ports.md",
+    "docs/operate/monitoring.md",
     "docs/operate/platforms.md",
 ];
 
@@ -73,6 +79,13 @@ impl Reader {
     fn skip_to_last_section(&mut self) {
         let section = |block: Option<&Block>| block.map(|block| block.section);
         while section(self.blocks.as_slice().first()) != section(self.blocks.as_slice().last()) {
+            self.next();
+        }
+    }
+
+    /// Leaves out the blocks that `tests/docs` runs, up to the first that needs an engine.
+    fn skip_to_engine(&mut self) {
+        while self.blocks.as_slice().first().is_some_and(|block| block.kind != Kind::Engine) {
             self.next();
         }
     }
@@ -130,6 +143,31 @@ fn compose_hosts(underlay: &Underlay, add_images: impl Fn(&Host)) -> [Host; 2] {
         host.start_vxmesh();
         host
     })
+}
+
+/// Starts two hosts with Docker that form a cluster. The network has the subnet 10.1.0.0/24, and the service.
+fn cluster_with_service(underlay: &Underlay, network: &str, service: &str) -> [Host; 2] {
+    let hosts = compose_hosts(underlay, |_| {});
+    let [a, b] = &hosts;
+    b.run(&engines::invitation(&a.run("vxmesh install docker")));
+    a.run(&format!("vxmesh network create {network} --subnet 10.1.0.0/24 --opt encrypted"));
+    a.run(&format!("vxmesh service create {service} --network {network}"));
+
+    for host in &hosts {
+        eventually(host, &format!("docker network inspect {network} && vxmesh service inspect {service}"));
+    }
+    hosts
+}
+
+/// Options of `docker run` that give an image of [`import_without_programs`] this machine's programs.
+const OWN_PROGRAMS: &str = "-v /usr:/usr:ro -v /etc/alternatives:/etc/alternatives:ro";
+
+/// Makes an image that stands in for one of a registry. `command` is a Dockerfile's `CMD` line.
+fn import_without_programs(host: &Host, name: &str, command: &str) {
+    host.run(&format!(
+        "cd $(mktemp -d); mkdir run var; ln -s ../run var/run; ln -s usr/bin usr/sbin usr/lib usr/lib64 .
+        tar -c . | docker import --change '{command}' - {name}"
+    ));
 }
 
 #[test]
