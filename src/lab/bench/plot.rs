@@ -102,7 +102,7 @@ fn heading(out: &mut String, report: &BenchReport) {
         escaped(&title)
     );
     text(out, (PLOT_MARGIN, 46.0), "start", "#666666", &place);
-    let legend = "bar: median of the rounds; thin line: lowest to highest round; red mark: floor, green mark: goal";
+    let legend = "bar: median of the rounds; thin line: lowest to highest round; red: modest target, green: goal";
     text(out, (PLOT_MARGIN, 62.0), "start", "#666666", legend);
     if is_unoptimized() {
         text(out, (PLOT_MARGIN, 78.0), "start", "#1a1a1a", UNOPTIMIZED_NOTE);

@@ -88,36 +88,36 @@ pub(super) enum BenchLoad {
     RunCommand,
 }
 
-/// The target for vxmesh.
+/// The targets for vxmesh. They grade a result, and nothing fails if it misses both.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(tag = "of", rename_all = "kebab-case")]
 pub enum BenchTarget {
     /// At least this ratio to the reference in the same run.
     Ratio {
-        /// The required value.
+        /// The modest target.
         floor: f64,
-        /// The desired value.
+        /// The ambitious target.
         goal: f64,
     },
     /// At most this value.
     AtMost {
-        /// The required value.
+        /// The modest target.
         floor: f64,
-        /// The desired value.
+        /// The ambitious target.
         goal: f64,
     },
     /// At most this much more than the reference in the same run.
     AtMostMore {
-        /// The required value.
+        /// The modest target.
         floor: f64,
-        /// The desired value.
+        /// The ambitious target.
         goal: f64,
     },
     /// At least this value.
     AtLeast {
-        /// The required value.
+        /// The modest target.
         floor: f64,
-        /// The desired value.
+        /// The ambitious target.
         goal: f64,
     },
     /// Shown for information.
