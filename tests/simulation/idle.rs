@@ -18,8 +18,13 @@ pub(super) fn resting_pair(seed: u64) -> World {
 
 /// Two hosts with a common network, after a minute without frames.
 fn idle_pair(seed: u64, hidden: Option<usize>) -> World {
-    let mut world = World::new(2, seed);
-    for host in 0..2 {
+    idle_cluster(2, seed, hidden)
+}
+
+/// Hosts with a common network, after a minute without frames.
+fn idle_cluster(hosts: usize, seed: u64, hidden: Option<usize>) -> World {
+    let mut world = World::new(hosts, seed);
+    for host in 0..hosts {
         world.kill(host);
         world.hosts[host].program = env!("CARGO_PKG_VERSION");
         world.hosts[host].is_hidden = hidden == Some(host);
@@ -30,20 +35,20 @@ fn idle_pair(seed: u64, hidden: Option<usize>) -> World {
     world.command(0, Command::Create(None, None));
     world.run(3 * SECOND);
     let network = world.some_network(0).unwrap();
-    for host in 0..2 {
+    for host in 0..hosts {
         world.command(host, Command::Attach(network, None));
     }
     bytes_within(&mut world, 60, false);
     world
 }
 
-/// Runs the world with the daemon's job that counts frames. Returns the bytes that both hosts have sent.
+/// Runs the world with the daemon's job that counts frames. Returns the bytes that all hosts have sent.
 pub(super) fn bytes_within(world: &mut World, seconds: u32, has_frames: bool) -> u64 {
     let sent = |world: &World| world.hosts.iter().map(|h| h.load.datagram_bytes + h.load.message_bytes).sum::<u64>();
     let before = sent(world);
     let busy: BTreeSet<_> = world.hosts.iter().map(|host| host.address.ip()).filter(|_| has_frames).collect();
     for _ in 0..seconds {
-        for host in 0..2 {
+        for host in 0..world.hosts.len() {
             world.with(host, |machine, now| machine.record_frames(now, &busy));
         }
         world.run(SECOND);
@@ -192,5 +197,44 @@ fn an_idle_path_that_has_lost_probes_gets_full_size_ones() {
         world.network.mtu = Some(NARROW_MTU);
         bytes_within(&mut world, 2 + SECONDS_TO_REFUSE_A_SIZE, false);
         assert!(path_from_first(&world).is_narrow);
+    }
+}
+
+const IP_AND_UDP_HEADERS: u64 = 28;
+
+/// What an idle host sends and receives, in MB a day. `seconds` should span whole intervals between full-size probes.
+fn daily_megabytes(world: &mut World, seconds: u32) -> u64 {
+    let datagrams = |world: &World| world.hosts.iter().map(|host| host.load.datagrams).sum::<u64>();
+    let before = datagrams(world);
+    let sent = bytes_within(world, seconds, false) + IP_AND_UDP_HEADERS * (datagrams(world) - before);
+    2 * sent * 86_400 / u64::from(seconds) / world.hosts.len() as u64 / 1_000_000
+}
+
+#[test]
+fn twenty_idle_paths_cost_little_more_than_ten_and_find_a_smaller_mtu_in_two_minutes() {
+    let with_ten = daily_megabytes(&mut idle_cluster(11, 1, None), 120);
+    let mut world = idle_cluster(21, 1, None);
+    let with_twenty = daily_megabytes(&mut world, 120);
+    println!("{with_ten} MB a day with ten paths, {with_twenty} with twenty");
+    assert!(100 * with_twenty < 110 * with_ten);
+
+    world.network.mtu = Some(NARROW_MTU);
+    bytes_within(&mut world, 120 + SECONDS_TO_REFUSE_A_SIZE, false);
+    let first = world.hosts[0].machine().unwrap();
+    assert!(world.hosts[1..].iter().all(|host| first.data_path(&host.id()).unwrap().is_narrow));
+}
+
+mod long {
+    use super::*;
+
+    /// Prints the figures of docs/reference/limits.md.
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn an_idle_host_of_59_takes_at_most_350_megabytes_a_day() {
+        for hosts in [2, 11, 59] {
+            let megabytes = daily_megabytes(&mut idle_cluster(hosts, 1, None), 336);
+            println!("{hosts} hosts: {megabytes} MB a day");
+            assert!(megabytes <= 350);
+        }
     }
 }

@@ -57,8 +57,8 @@ use records::{DnsLookup, any, shuffle_and_take, to_name};
 use reverse::ReverseName;
 pub use summary::DnsSummary;
 pub use vxmesh_datapath::core::frames::gateway_dns::CLUSTER_DOMAIN;
-pub use zone::{DnsView, DnsZone, KnownNames, ZoneService, ZoneTask};
-pub(crate) use zone::{KnownNameSets, ZoneRole};
+pub(crate) use zone::ZoneRole;
+pub use zone::{DnsView, DnsZone, KnownNameSets, KnownNames, ZoneService, ZoneTask};
 
 released_names!(dns);
 

@@ -88,7 +88,7 @@ pub struct DnsZone {
 pub type KnownNames = Arc<[(String, Arc<BTreeSet<Arc<str>>>)]>;
 
 /// As [`KnownNames`], with sets that are not copied for each new name.
-pub(crate) type KnownNameSets = Arc<[(String, CowMap<Arc<str>, ()>)]>;
+pub type KnownNameSets = Arc<[(String, CowMap<Arc<str>, ()>)]>;
 
 /// The services and endpoints that have a name on one network.
 #[derive(Clone, Copy)]

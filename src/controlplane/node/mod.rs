@@ -122,6 +122,8 @@ pub struct NodeState {
     pub serves_docker: bool,
     /// Whether the data plane needs a new plan.
     pub stale: bool,
+    /// Whether an endpoint of another node has changed. That needs a new plan only if this host uses its network.
+    pub has_remote_endpoint_changes: bool,
     /// Live nodes that lack a needed encrypted session, and since when.
     no_session_since: BTreeMap<NodeId, Now>,
     /// Nodes that are down, whatever the fault, and since when.
@@ -194,6 +196,7 @@ impl NodeState {
             parked: ParkedTable::default(),
             serves_docker: false,
             stale: false,
+            has_remote_endpoint_changes: false,
             no_session_since: BTreeMap::new(),
             faulty_since: BTreeMap::new(),
             shown: BTreeMap::new(),

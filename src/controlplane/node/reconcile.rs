@@ -37,6 +37,8 @@ impl NodeState {
             }
             self.settle(now);
         }
+
+        self.stale |= self.has_remote_endpoint_changes && self.tables.has_changes_in_use();
         self.before = UndoLog::default();
         DirtyRecords { entries, ..std::mem::take(&mut self.changes) }
     }
@@ -114,7 +116,14 @@ impl NodeState {
 
         match key {
             EntryKey::Network(id) => self.apply_network(now, id),
-            EntryKey::Endpoint(node, network, id) => self.apply_endpoint(now, node, network, id),
+            EntryKey::Endpoint(node, network, id) => {
+                let has_changed = self.apply_endpoint(now, node, network, id);
+                if node == self.machine.me() {
+                    self.stale |= has_changed;
+                } else {
+                    self.has_remote_endpoint_changes |= has_changed;
+                }
+            }
             EntryKey::Service(id) => self.apply_service(id),
             EntryKey::Vips(_, network, service) => self.apply_vips(network, service),
             EntryKey::Node(node) => self.apply_node(now, node),
@@ -227,17 +236,18 @@ impl NodeState {
     }
 
     /// Brings this host's record of endpoint `id` up to date, after the replicated entry in which `node` announces it
-    /// was written or deleted. Sets `self.stale` if the data plane needs the change.
+    /// was written or deleted. Returns whether the tables have changed.
     ///
     /// Several nodes may announce the same id, and the record follows one of them, the winner: this node if it has the
     /// endpoint attached, and otherwise the node whose entry arrived first.
-    fn apply_endpoint(&mut self, now: Now, node: NodeId, network: Id, id: Id) {
+    fn apply_endpoint(&mut self, now: Now, node: NodeId, network: Id, id: Id) -> bool {
         let body: Option<&EndpointBody> = self.machine.replica().content(&EntryKey::Endpoint(node, network, id));
         // Remember the endpoint's DNS names even if its node does not respond: queries for them must not be forwarded
         // upstream.
+        let mut has_changed = false;
         if let Some(body) = body {
             let names = iter::once(&body.name).chain(&body.aliases);
-            self.stale |= self.tables.note_names(&network, names);
+            has_changed = self.tables.note_names(&network, names);
         }
 
         // Only a change of this node's own entry may replace the record of an endpoint on this host. That holds even
@@ -245,7 +255,7 @@ impl NodeState {
         let is_own_entry = node == self.machine.me();
         let was_local = self.tables.get_endpoint(&id).is_some_and(|known| known.holder == EndpointLocation::Here);
         if was_local && !is_own_entry {
-            return;
+            return has_changed;
         }
 
         let is_attached_here = is_own_entry && body.is_some() && self.attachments.contains_key(&id);
@@ -254,15 +264,17 @@ impl NodeState {
         } else {
             self.endpoint_owners.of(&id).first().copied()
         };
-        match winner {
+        has_changed |= match winner {
             Some(owner) => self.put_endpoint_record(now, owner, id, was_local),
             None => self.drop_endpoint_record(&id),
-        }
+        };
+        has_changed
     }
 
     /// Makes the record and the labels of endpoint `id` follow the entry of `owner`, or drops the record if that entry
-    /// is of no use here. `was_local` says whether the present record is of an endpoint on this host.
-    fn put_endpoint_record(&mut self, now: Now, owner: EndpointOwner, id: Id, was_local: bool) {
+    /// is of no use here. `was_local` says whether the present record is of an endpoint on this host. Returns
+    /// whether the tables have changed.
+    fn put_endpoint_record(&mut self, now: Now, owner: EndpointOwner, id: Id, was_local: bool) -> bool {
         // The new record reflects whether its node is reachable right now. If that node's other records reflect an
         // older state, the next `show_nodes` must rebuild them.
         self.invalidate_shown_presence(now, owner.node);
@@ -280,13 +292,14 @@ impl NodeState {
             }
         }
 
-        self.stale |= self.tables.put_endpoint(endpoint);
+        let has_new_record = self.tables.put_endpoint(endpoint);
         let labels = EndpointLabels::read(&self.machine, owner.node, owner.network, id);
-        self.stale |= self.tables.put_labels(id, labels);
+        let has_new_labels = self.tables.put_labels(id, labels);
+        has_new_record || has_new_labels
     }
 
     /// Takes an endpoint out of the data plane. One of another member keeps its names and ports.
-    fn put_absent_record(&mut self, owner: EndpointOwner, id: Id) {
+    fn put_absent_record(&mut self, owner: EndpointOwner, id: Id) -> bool {
         let replica = self.machine.replica();
         let is_other_member = owner.node != replica.me() && replica.is_member(&owner.node);
         let node = replica.node(&owner.node).filter(|_| is_other_member);
@@ -295,12 +308,12 @@ impl NodeState {
         };
 
         self.remote_nodes.remove(&id);
-        self.stale |= self.tables.put_absent_endpoint(endpoint);
+        self.tables.put_absent_endpoint(endpoint)
     }
 
-    fn drop_endpoint_record(&mut self, id: &Id) {
+    fn drop_endpoint_record(&mut self, id: &Id) -> bool {
         self.remote_nodes.remove(id);
-        self.stale |= self.tables.remove_endpoint(id);
+        self.tables.remove_endpoint(id)
     }
 
     /// Makes `show_nodes` look at a node again, if one of its records is about to differ from the others.

@@ -9,7 +9,7 @@ use vxmesh_datapath::core::collections::ranked_map::RankedMap;
 use vxmesh_datapath::core::plan::{self, ForwardingTables, Plan, PortId};
 use vxmesh_datapath::wire::vxlan::Vni;
 
-use super::cache::NetworkRuntime;
+use super::cache::{NetworkRuntime, PlanCache};
 use super::index::rank;
 use super::lookups::{LookupChange, NetworkLookups, change_hairpin_clients};
 use super::{Id, NetworkRecord, Tables};
@@ -40,6 +40,24 @@ impl Tables {
         }
         let hairpin_clients = self.cache.hairpin_clients.take().unwrap_or_else(|| self.hairpin_clients());
         plan.with_hairpin_table(self.cache.hairpin_clients.insert(hairpin_clients).clone())
+    }
+
+    /// Whether a change of other hosts' endpoints, since the last plan and its zones, has touched what this host uses:
+    /// a network of the plan, or published ports. The answer costs the same with any number of endpoints.
+    pub(crate) fn has_changes_in_use(&self) -> bool {
+        let PlanCache { networks, zones, lookups, published, .. } = &self.cache;
+        let Some(published) = published else { return true };
+
+        // The networks of the plan are those with lookup tables. A change drops the cached plan and zone of one.
+        let has_touched_network = lookups.keys().any(|id| !networks.contains_key(id) || !zones.contains_key(id));
+        // Each change of a backend marks its service, also one without ports.
+        let is_portless_service = |id: &Id| self.services.get(id).is_some_and(|service| service.published.is_empty());
+        has_touched_network || !published.stale.iter().all(is_portless_service)
+    }
+
+    /// Whether the plan lists the containers of all networks, because they may connect to published ports.
+    pub fn plans_hairpin_clients(&self) -> bool {
+        self.cache.hairpin_clients.is_some()
     }
 
     /// The addresses of this host's endpoints that have no TAP yet.

@@ -136,7 +136,11 @@ impl DaemonShared {
     /// Every case syncs the encryption keys, which rotate without a command.
     fn publish_changes(&self, state: &mut DaemonState, changes: &DirtyRecords, is_own: bool) {
         let needs_new_plan = std::mem::take(&mut state.node.stale);
+        let has_remote_endpoint_changes = std::mem::take(&mut state.node.has_remote_endpoint_changes);
         if !needs_new_plan {
+            if has_remote_endpoint_changes {
+                self.publish_unused_networks(state);
+            }
             if changes.entries.iter().any(affects_peer_config) {
                 self.sync_peer_config(state);
             } else {
@@ -167,10 +171,23 @@ impl DaemonShared {
         self.engine_changed.notify_one();
     }
 
+    /// Passes on the little that this host needs of networks that it does not use: their names, which must not go to
+    /// upstream resolvers, and their containers' addresses, if those may connect to published ports.
+    fn publish_unused_networks(&self, state: &mut DaemonState) {
+        self.dns.publish_known_names(&state.node.tables);
+        if state.node.tables.plans_hairpin_clients() {
+            self.replace_plan(state);
+        }
+    }
+
     fn publish_plan(&self, state: &mut DaemonState) {
+        self.replace_plan(state);
+        self.dns.publish(&mut state.node);
+    }
+
+    fn replace_plan(&self, state: &mut DaemonState) {
         self.plan.store(Arc::new(state.node.tables.plan()));
         self.dataplane.replan();
-        self.dns.publish(&mut state.node);
         self.names_changed.notify_one();
     }
 

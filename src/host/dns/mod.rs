@@ -231,9 +231,15 @@ impl DnsServer {
         self.ports.store(Arc::new(by_port));
         self.service.gates.publish(node);
         self.service.engine_names.publish(node, &zones);
+        self.publish_known_names(&node.tables);
         self.service.publish(views);
         self.service.set_own_resolvers(own_resolvers(node));
         self.update_pauses(node);
+    }
+
+    /// Publishes only the names that the cluster has or had. No view is rebuilt for them.
+    pub(crate) fn publish_known_names(&self, tables: &Tables) {
+        self.service.set_known_names(tables.known_name_sets());
     }
 
     /// Holds back the queries of the sandboxes whose labels are awaited, and releases all others.
@@ -576,11 +582,9 @@ fn views_of_attached(
     }
 
     let subnets = node.tables.subnets();
-    // These names of the cluster are never forwarded upstream, where somebody else may own them.
-    let known_names = node.tables.known_name_sets();
     let mut views = BTreeMap::new();
     for (client, zones) in zones_by_client {
-        let view = DnsView::new(zones, subnets.clone()).with_known_names(known_names.clone());
+        let view = DnsView::new(zones, subnets.clone());
         let view = match &client {
             // A VM, which asks at its network's gateway.
             DnsClient::Endpoint(_) => view.of_machine(),

@@ -1,6 +1,5 @@
 //! Answers the DNS queries of all sandboxes from the published zones, and forwards the rest to upstream resolvers.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::timeout_at;
 use vxmesh_controlplane::dns::forward::{DnsForwarder, PendingDnsQuery, UpstreamAttempt, UpstreamOutcome};
 use vxmesh_controlplane::dns::gate::NameRefusal;
-use vxmesh_controlplane::dns::{self, DnsTransport, DnsVerdict, DnsView};
+use vxmesh_controlplane::dns::{self, DnsTransport, DnsVerdict, DnsView, KnownNameSets};
 use vxmesh_datapath::core::Now;
 
 use super::bridge::{BridgeResolvers, is_podman_query};
@@ -26,6 +25,9 @@ use super::upstream;
 #[derive(Debug)]
 pub(crate) struct DnsResponder {
     views: ArcSwap<BTreeMap<DnsClient, DnsView>>,
+    /// The names of all networks, which are never forwarded upstream, where somebody else may own them. They are apart
+    /// from the views, because each new container in the cluster adds one.
+    known_names: ArcSwap<KnownNameSets>,
     /// The clients that have upstream resolvers of their own.
     own_resolvers: ArcSwap<BTreeMap<DnsClient, Vec<SocketAddr>>>,
     pub(crate) gates: NameGates,
@@ -51,6 +53,7 @@ impl Default for DnsResponder {
     fn default() -> DnsResponder {
         DnsResponder {
             views: ArcSwap::default(),
+            known_names: ArcSwap::default(),
             own_resolvers: ArcSwap::default(),
             gates: NameGates::default(),
             engine_names: EngineNames::default(),
@@ -74,6 +77,19 @@ impl DnsResponder {
     /// Replaces each client's view.
     pub(crate) fn publish(&self, views: BTreeMap<DnsClient, DnsView>) {
         self.views.store(views.into());
+    }
+
+    pub(super) fn set_known_names(&self, names: KnownNameSets) {
+        self.known_names.store(Arc::new(names));
+    }
+
+    /// A client's view, with the known names unless the client is a program of the host.
+    fn view(&self, client: &DnsClient) -> Option<DnsView> {
+        let view = self.views.load().get(client)?.clone();
+        if matches!(client, DnsClient::Programs(_)) {
+            return Some(view);
+        }
+        Some(view.with_known_names(KnownNameSets::clone(&self.known_names.load())))
     }
 
     /// Replaces the upstream resolvers.
@@ -121,8 +137,7 @@ impl DnsResponder {
 
     /// As [`DnsResponder::decide`], if another resolver may have the last word. The answer is not logged.
     pub(super) fn propose(&self, client: &DnsClient, transport: DnsTransport, message: &[u8]) -> DnsVerdict {
-        let views = self.views.load();
-        let Some(view) = views.get(client) else { return DnsVerdict::Drop };
+        let Some(view) = self.view(client) else { return DnsVerdict::Drop };
         // Without random bytes, only the order of addresses is no longer random.
         let verdict = self.answer(client, &self.adapt(client, view), transport, message, random().unwrap_or(0));
         let counter = match &verdict {
@@ -170,11 +185,11 @@ impl DnsResponder {
     }
 
     /// A client's view, as its other resolvers change it.
-    fn adapt<'a>(&self, client: &DnsClient, view: &'a DnsView) -> Cow<'a, DnsView> {
+    fn adapt(&self, client: &DnsClient, view: DnsView) -> DnsView {
         match self.bridges_of(client) {
-            Some(_) => Cow::Owned(view.clone().beside_bridge()),
-            None if self.gates.confines(client) => Cow::Owned(view.clone().without_engine()),
-            None => Cow::Borrowed(view),
+            Some(_) => view.beside_bridge(),
+            None if self.gates.confines(client) => view.without_engine(),
+            None => view,
         }
     }
 
@@ -192,7 +207,7 @@ impl DnsResponder {
 
     /// The answer that a client gets in the end, as far as the cluster knows it: also where Docker's resolver gives it.
     pub(super) fn predict(&self, client: &DnsClient, message: &[u8]) -> DnsVerdict {
-        let Some(view) = self.views.load().get(client).cloned() else { return DnsVerdict::Drop };
+        let Some(view) = self.view(client) else { return DnsVerdict::Drop };
         let view = if self.bridges_of(client).is_some() { view.beside_bridge() } else { view.with_swarm_names() };
         self.answer(client, &view, DnsTransport::Tcp, message, 0)
     }
@@ -217,7 +232,7 @@ impl DnsResponder {
             return Some(answer);
         }
 
-        match dns::answer(self.views.load().get(client)?, transport, query, 0) {
+        match dns::answer(&self.view(client)?, transport, query, 0) {
             DnsVerdict::Answer(answer) => Some(answer),
             DnsVerdict::Forward(_) | DnsVerdict::Drop => None,
         }

@@ -1,4 +1,4 @@
-//! What a network with many endpoints costs a host that has one container on it.
+//! What an attach costs another host, if the network has many endpoints, or if that host has many containers.
 
 mod long {
     use std::net::Ipv4Addr;
@@ -98,6 +98,27 @@ mod long {
         });
         let bytes = many_memory.saturating_sub(few_memory) * 1024 / u64::from(many - 100);
         println!("CPU time: {:.2} times as much; memory: {bytes} bytes an endpoint", many_cost / few_cost);
+        assert!(many_cost <= 2.0 * few_cost);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn an_attach_on_an_unused_network_costs_the_same_with_a_thousand_containers() {
+        need!(root());
+        let fabric = Fabric::new();
+        let [host, watcher] = fabric.cluster();
+        host.ok("network create red --subnet 10.1.0.0/24");
+        watcher.ok("network create blue --subnet 10.2.0.0/16");
+        wait_network("red", &[&watcher]);
+
+        let mut containers = vec![container(&host, "red", "")];
+        let [few_cost, many_cost] = [0..100, 100..1000].map(|numbers| {
+            println!("{} containers:", numbers.end);
+            containers.extend(numbers.map(|_| container(&watcher, "blue", "")));
+            cost_of_attach(&host, &watcher)
+        });
+
+        println!("CPU time: {:.2} times as much", many_cost / few_cost);
         assert!(many_cost <= 2.0 * few_cost);
     }
 }

@@ -5,7 +5,8 @@
 //! other host reports that, a [`PathCheck`] finds out more.
 //!
 //! Full-size probes would be half of an idle host's traffic. So an idle, healthy path gets the shortest probes, which
-//! find a closed port as soon, and a full-size one only once a minute and after its first frame.
+//! find a closed port as soon, and a full-size one only once a minute and after its first frame. A host with many paths
+//! stretches that minute.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -39,8 +40,13 @@ pub(in crate::cluster::state) const PROBE_TARGET_REFRESH_DELAY: Duration = Durat
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Hosts that are checked in a round.
 const PATH_CHECKS_PER_ROUND: usize = 5;
-/// The longest time between two full-size probes of an idle path.
-const IDLE_MTU_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The longest time between two full-size probes of an idle path, on a host with few paths and on one with many.
+const MIN_IDLE_MTU_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_IDLE_MTU_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Between these limits, each path adds this much, so that all paths together cost as much as ten.
+const IDLE_MTU_CHECK_INTERVAL_PER_PATH: Duration = Duration::from_secs(6);
+/// After a measurement of its loss, a path gets only full-size probes for this long.
+const LOSS_SUSPICION_LIFETIME: Duration = Duration::from_secs(60);
 /// The most hosts that are checked at once because of containers' frames: the first ones, or unanswered ones.
 const MAX_TRIGGERED_PATH_CHECKS: usize = 64;
 /// The most paths whose loss is measured at once.
@@ -546,7 +552,7 @@ impl PathProbes {
         self.checks.contains_key(id)
             || self.meters.contains_key(id)
             || self.reported_losses.contains_key(id)
-            || metered.is_some_and(|end| now < end + IDLE_MTU_CHECK_INTERVAL)
+            || metered.is_some_and(|end| now < end + LOSS_SUSPICION_LIFETIME)
     }
 
     /// Whether an idle path needs a full-size probe in this turn of `watch`, because its next turn would be too late.
@@ -555,7 +561,9 @@ impl PathProbes {
         let unchecked = self.prober.size_unchecked_since(id).map_or(Duration::ZERO, |since| now.saturating_sub(since));
         // The last full-size probe was sent one turn before the first short one.
         let since_full_size = unchecked + between_turns;
-        since_full_size + between_turns > IDLE_MTU_CHECK_INTERVAL
+
+        let interval = IDLE_MTU_CHECK_INTERVAL_PER_PATH * self.probed.len() as u32;
+        since_full_size + between_turns > interval.clamp(MIN_IDLE_MTU_CHECK_INTERVAL, MAX_IDLE_MTU_CHECK_INTERVAL)
     }
 
     pub(in crate::cluster::state) fn raised_rtt(&self, id: &NodeId) -> Option<RaisedRtt> {
