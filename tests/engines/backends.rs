@@ -243,8 +243,8 @@ fn a_backend_answers_over_tcp_on_a_network_without_its_default_route() {
     host.run(&format!("{inside} ip route get 192.0.2.254 | grep 'via 10.2.0.1'"));
     host.run(&format!("{inside} ip route get 2001:db8::254 | grep 'via fd02::1'"));
     wait_answers();
-    // A rule by port would keep the backend from learning a path's MTU.
-    assert!(!rules().contains("sport"), "{}", rules());
+    // A rule by port for all clients would keep the backend from learning a path's MTU.
+    assert!(rules().lines().all(|rule| !rule.contains("sport") || rule.contains(" to ")), "{}", rules());
 
     // A socket that is bound to the address on `shop` must not bypass a VPN, whether that routes by rules or not.
     let own = host.api("/containers/one/json")["NetworkSettings"]["Networks"]["shop"]["IPAddress"].clone();

@@ -11,6 +11,7 @@
 //! | [`long`] | tests that only `tests/long` runs |
 //! | [`plain`] | Docker without Swarm |
 //! | [`backends`] | its containers with the label `vxmesh.service` |
+//! | [`replies`] | the replies of a container on several networks |
 //! | [`neighbours`] | what one container's label, rules or MAC do to the others on its network |
 //! | [`recreated`] | networks that are removed and created again |
 //! | [`options`] | Docker's commands and options beside those of tutorials |
@@ -60,6 +61,7 @@ mod policy_names;
 mod ports;
 mod proxy;
 mod recreated;
+mod replies;
 mod rival_names;
 mod run_inside;
 mod same_as_bridge;

@@ -32,7 +32,7 @@ use tokio::runtime::Runtime;
 use vxmesh_datapath::wire::mac::Mac;
 
 use crate::host::error::{Error, failed};
-pub(crate) use reply_routes::ReplyPorts;
+pub(crate) use reply_routes::{ReplyNeeds, ReplyPorts};
 pub(crate) use route_watch::{RouteExcerpt, RouteWatch};
 pub(crate) use routes::DefaultRoutePriority;
 pub use routes::KernelRoute;
@@ -50,7 +50,7 @@ type NetlinkReply = NetlinkMessage<RouteNetlinkMessage>;
 pub struct Netlink {
     runtime: Runtime,
     handle: Handle,
-    /// For the routing tables, which may be too large for `handle`.
+    /// For the routing tables and rules, which may be too large for `handle`.
     route_dumps: socket2::Socket,
 }
 

@@ -35,7 +35,7 @@ use self::subnet_routes::GatewayRoutes;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::shared::state::{DaemonShared, DaemonState, locked};
 use crate::host::error::Error;
-use crate::host::net::netlink::{Netlink, ReplyPorts};
+use crate::host::net::netlink::{Netlink, ReplyNeeds, ReplyPorts};
 use crate::host::sandbox::interface::own_link;
 use crate::host::sandbox::netns;
 
@@ -73,6 +73,8 @@ struct VisitedEndpoint<'a> {
     attachment: Attachment,
     /// Each with its gateway.
     addresses: Vec<(IpNet, IpAddr)>,
+    /// All subnets of its network.
+    subnets: Vec<IpNet>,
     served_ports: Vec<ServedPort>,
     needs: &'a EndpointNeeds,
 }
@@ -237,7 +239,7 @@ impl SandboxVisitor {
                 let netlink = Netlink::open()?;
                 // With one network, there can only be rules that are left from before the last change.
                 if *has_published && (endpoints.len() > 1 || *early_visits > 0) {
-                    route_replies_by_source(&netlink, &endpoints, failures)?;
+                    netlink.delete_stale_reply_rules()?;
                 }
                 let has_all_links = set_routes(&netlink, &endpoints, *has_published, failures)?;
                 if needs.limits.is_some() {
@@ -270,12 +272,13 @@ impl SandboxVisitor {
             let Some((endpoint, attachment, _)) = state.attached(&needs.id) else { continue };
             let Some(network) = state.node.tables.network_of(&endpoint) else { continue };
             let addresses = endpoint.prefixes(network).into_iter().zip(endpoint.gateways(network)).collect();
+            let subnets = network.pools.iter().map(|pool| pool.net).collect();
             // The kernel does not see the servers of gVisor.
             let served_ports = match state.has_userspace_stack(&attachment) {
                 true => Vec::new(),
                 false => single_stack::served_ports(&state.node.tables, &endpoint, open),
             };
-            visited.push(VisitedEndpoint { endpoint, attachment, addresses, served_ports, needs });
+            visited.push(VisitedEndpoint { endpoint, attachment, addresses, subnets, served_ports, needs });
         }
         visited
     }
@@ -290,7 +293,8 @@ fn set_routes(
     failures: &mut Vec<ActiveProblem>,
 ) -> Result<bool, Error> {
     let mut has_all_links = true;
-    for VisitedEndpoint { endpoint, attachment, addresses, needs, .. } in endpoints {
+    for visited in endpoints {
+        let VisitedEndpoint { endpoint, attachment, needs, .. } = visited;
         let Some(link) = own_link(netlink, attachment, endpoint)? else {
             has_all_links &= needs.routes.is_empty();
             continue;
@@ -299,30 +303,25 @@ fn set_routes(
         if let Err(e) = subnet_routes::add(netlink, &link, attachment, &needs.routes) {
             failures.push(codes::subnet_routes_missing(&endpoint.name, e));
         }
-        if has_published && let Err(e) = netlink.route_port_replies(&link, addresses, &needs.reply_ports) {
+        if has_published && let Err(e) = netlink.sync_reply_rules(&link, &reply_needs(visited, endpoints)) {
             failures.push(codes::reply_routes_missing(&endpoint.name, e));
         }
     }
     Ok(has_all_links)
 }
 
-/// Lets a container of Docker answer on its published ports through the networks that lack its default route. Other
-/// interfaces got such rules when they were attached. Call this in the sandbox's namespace.
-fn route_replies_by_source(
-    netlink: &Netlink,
-    endpoints: &[VisitedEndpoint<'_>],
-    failures: &mut Vec<ActiveProblem>,
-) -> Result<(), Error> {
-    for VisitedEndpoint { endpoint, attachment, addresses, needs, .. } in endpoints {
-        if !attachment.engine {
-            continue;
-        }
-        let Some(link) = own_link(netlink, attachment, endpoint)? else { continue };
-        if let Err(e) = netlink.follow_default_route(&link, addresses, !needs.reply_ports.is_empty()) {
-            failures.push(codes::reply_routes_missing(&endpoint.name, e));
-        }
+/// What decides the rules for the replies of one among `all` endpoints of a sandbox.
+fn reply_needs<'a>(visited: &'a VisitedEndpoint<'_>, all: &[VisitedEndpoint<'_>]) -> ReplyNeeds<'a> {
+    let mut needs = ReplyNeeds {
+        addresses: &visited.addresses,
+        ports: &visited.needs.reply_ports,
+        // Other interfaces than Docker's got their rules for any port when they were attached.
+        follows_default_route: visited.attachment.engine,
+        ..ReplyNeeds::default()
+    };
+    for other in all.iter().filter(|other| other.endpoint.id != visited.endpoint.id) {
+        needs.other_subnets.extend(&other.subnets);
+        needs.other_gateways.extend(other.addresses.iter().map(|(_, gateway)| *gateway));
     }
-
-    netlink.delete_stale_reply_rules();
-    Ok(())
+    needs
 }

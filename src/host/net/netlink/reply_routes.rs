@@ -5,33 +5,42 @@
 //!
 //! | packets from the interface's address | take the table |
 //! | --- | --- |
-//! | and from a published port | before all else, also before a macvlan's subnet and the rules of a VPN |
+//! | and from a published port | before the main table, and so also before the subnets of other interfaces |
 //! | and any port, if the default route is another interface's | instead of that route |
 //!
-//! The first kind exists only beside a foreign interface, or in place of the second. The kernel stores a path MTU at
-//! the route that it finds without ports, so packets that take a rule by their port may never learn one.
+//! The kernel stores a path MTU at the route that it finds without ports, so packets that take a rule by their port may
+//! never learn one. The first kind is therefore only for clients on the container's other vxmesh networks, where that
+//! is enough. Beside a foreign interface, or in place of the second kind, it is for all clients, and comes before the
+//! rules of a VPN.
 //!
 //! The second kind is added with an interface that vxmesh configures. Docker configures its own, and moves the default
-//! route between them, so there these rules follow that route. They go when a VPN takes over, which they would bypass.
+//! route between them, so there these rules follow that route. They go when a VPN or a gateway container takes over,
+//! which they would bypass.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::ops::RangeInclusive;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use ipnet::IpNet;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteScope};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use vxmesh_datapath::wire::protocol::Protocol;
 
-use super::routes::{default_route, family};
-use super::{KernelLink, KernelRoute, Netlink, errno, reason, refused};
-use crate::host::error::Error;
+use super::routes::{default_route, family, gateways_in, is_in_main_table};
+use super::{KernelLink, Netlink, errno, refused, socket};
+use crate::host::error::{Error, failed};
 
 /// The priority of the kernel's rule for the main table.
 const MAIN_RULE_PRIORITY: u32 = 32_766;
 /// The priority of the first rule for any port. The rules for published ports have a lower one.
 const REPLY_RULE_PRIORITY: u32 = 32_700;
+/// The priority of the rules for clients on other networks. After a downgrade, 0.9 deletes them, because it takes them
+/// for its own rules by port, but wants those at the next priority.
+const NEIGHBOUR_RULE_PRIORITY: u32 = REPLY_RULE_PRIORITY - 2;
+/// The most such rules of an address. The kernel tries them one by one, for each route lookup.
+const MAX_NEIGHBOUR_RULES: usize = 256;
 /// An interface's table has this number plus the interface's index.
 const REPLY_TABLE_BASE: u32 = 4_789_000;
 /// No interface has a table above this.
@@ -40,72 +49,93 @@ const REPLY_TABLE_END: u32 = REPLY_TABLE_BASE + 1_000_000;
 /// Ports of a container whose replies leave by the interface that has their source address.
 pub(crate) type ReplyPorts = (Protocol, RangeInclusive<u16>);
 
+/// What decides the rules of one of a container's interfaces.
+#[derive(Debug, Default)]
+pub(crate) struct ReplyNeeds<'a> {
+    /// The interface's addresses, each with its gateway.
+    pub(crate) addresses: &'a [(IpNet, IpAddr)],
+    pub(crate) ports: &'a [ReplyPorts],
+    /// The subnets of the container's other vxmesh interfaces.
+    pub(crate) other_subnets: Vec<IpNet>,
+    /// The gateways of those interfaces.
+    pub(crate) other_gateways: Vec<IpAddr>,
+    /// Whether the rules for any port follow the default route, as they do under Docker.
+    pub(crate) follows_default_route: bool,
+}
+
+/// The default route that the kernel uses.
+struct DefaultRoute {
+    index: Option<u32>,
+    metric: u32,
+    /// Several with ECMP, and none on a point-to-point link.
+    gateways: Vec<IpAddr>,
+}
+
 impl Netlink {
-    /// Routes the replies from these ports through an interface, and those from no others. `addresses` are the
-    /// interface's, each with its gateway.
-    pub(crate) fn route_port_replies(
+    /// Keeps an interface's rules for published ports and, if they follow the default route, those for any port.
+    pub(crate) fn sync_reply_rules(&self, link: &KernelLink, needs: &ReplyNeeds<'_>) -> Result<(), Error> {
+        // One family may have lost its address, and the other must still get its rules.
+        let mut result = Ok(());
+        for (address, gateway) in needs.addresses {
+            if needs.follows_default_route {
+                result = result.and(self.follow_default_route(link, *address, *gateway, needs));
+            }
+            result = result.and(self.route_port_replies(link, *address, *gateway, needs));
+        }
+        result
+    }
+
+    /// Gives an address the rules for any port only while it has published ports, and the default route leads to the
+    /// gateway of another vxmesh network.
+    ///
+    /// Otherwise they do harm. A socket that is bound to the address would bypass a VPN or a gateway container. And
+    /// beside the interface's own default route, the kernel would store a path MTU where a UDP socket without an
+    /// address does not look.
+    fn follow_default_route(
         &self,
         link: &KernelLink,
-        addresses: &[(IpNet, IpAddr)],
-        ports: &[ReplyPorts],
+        address: IpNet,
+        gateway: IpAddr,
+        needs: &ReplyNeeds<'_>,
     ) -> Result<(), Error> {
-        let table = REPLY_TABLE_BASE + link.index;
-        let has_foreign_interface = self.has_foreign_interface()?;
+        let from = address.addr();
+        let rules = self.list_rules(from)?;
+        let leads_to_other_network = |route: DefaultRoute| {
+            let are_ours = route.gateways.iter().all(|gateway| needs.other_gateways.contains(gateway));
+            route.index != Some(link.index) && !route.gateways.is_empty() && are_ours
+        };
 
-        // One family may have lost its address, and the other must still get its rules.
-        let routed = addresses.iter().map(|(address, gateway)| {
-            let from = address.addr();
-            if ports.is_empty() || !(has_foreign_interface || self.have_source_rules_given_way(link, from)) {
-                // A container that needs no rules loses nothing if the kernel has no policy routing.
-                let _ = self.replace_port_rules(table, from, &[]);
-                return Ok(());
-            }
-            self.fill_reply_table(link, *address, *gateway)?;
-            self.replace_port_rules(table, from, ports)
-        });
-        routed.fold(Ok(()), Result::and).map_err(refused(format!("cannot add a route through {}", link.name)))
-    }
-
-    /// Whether an address has neither the default route nor its rules for any port, because another program has rules.
-    fn have_source_rules_given_way(&self, link: &KernelLink, from: IpAddr) -> bool {
-        let rules = self.list_rules(from).unwrap_or_default();
-        let is_for_any_port = |rule| reply_rule_source(rule) == Some(from) && !is_port_rule(rule);
-        if !rules.iter().any(is_foreign_rule) || rules.iter().any(is_for_any_port) {
-            return false;
+        let may_need_rules = !needs.ports.is_empty() && !needs.other_gateways.is_empty();
+        if may_need_rules
+            && !rules.iter().any(is_foreign_rule)
+            && self.current_default_route(from)?.is_some_and(leads_to_other_network)
+        {
+            return self.add_source_rules(link, gateway, &[address]);
         }
-        default_route_ifindex(&self.routes().unwrap_or_default(), from).is_some_and(|index| index != link.index)
+        rules.into_iter().filter(|rule| is_any_port_rule(rule, from)).try_for_each(|rule| self.delete_listed_rule(rule))
     }
 
-    /// Fallback tunnels such as `sit0`, which some kernels put into every namespace, are down and do not count.
-    fn has_foreign_interface(&self) -> Result<bool, Error> {
-        Ok(self.links()?.iter().any(|link| link.up && !link.dead_end && !link.is_ours()))
-    }
+    /// Routes the replies from an address's published ports through its interface, and those from no others.
+    fn route_port_replies(
+        &self,
+        link: &KernelLink,
+        address: IpNet,
+        gateway: IpAddr,
+        needs: &ReplyNeeds<'_>,
+    ) -> Result<(), Error> {
+        let from = address.addr();
+        let rules = self.list_rules(from)?;
+        let wanted = self.wanted_port_rules(link, from, needs, &rules)?;
+        if !wanted.is_empty() {
+            self.fill_reply_table(link, address, gateway)?;
+        }
 
-    fn fill_reply_table(&self, link: &KernelLink, address: IpNet, gateway: IpAddr) -> Result<(), rtnetlink::Error> {
-        let table = REPLY_TABLE_BASE + link.index;
-        let on_link = RouteMessageBuilder::<IpAddr>::new().output_interface(link.index).scope(RouteScope::Link);
-        let mut on_link = on_link.table_id(table).build();
-        on_link.header.address_family = family(gateway);
-        on_link.header.destination_prefix_length = address.prefix_len();
-        on_link.attributes.push(RouteAttribute::Destination(address.network().into()));
-
-        let mut routes = [on_link, default_route(link, gateway, table)].into_iter();
-        routes.try_for_each(|route| unless_exists(self.wait(self.handle.route().add(route).execute())))
-    }
-
-    /// Makes the rules for packets from the address `from` exactly those for `ports`, each leading to `table`.
-    fn replace_port_rules(&self, table: u32, from: IpAddr, ports: &[ReplyPorts]) -> Result<(), rtnetlink::Error> {
-        let (mut installed, others): (Vec<_>, Vec<_>) = self.list_rules(from)?.into_iter().partition(is_port_rule);
-        installed.retain(|rule| rule.attributes.contains(&RuleAttribute::Source(from)));
-
-        let priority = priority_before(&others);
-        let wanted: Vec<RuleMessage> = ports.iter().map(|ports| port_rule(priority, table, from, ports)).collect();
+        let installed = Vec::from_iter(rules.into_iter().filter(|rule| is_port_rule_of(rule, from)));
         for wanted_rule in &wanted {
             if !installed.iter().any(|rule| is_same_rule(rule, wanted_rule)) {
                 self.add_rule(wanted_rule.clone())?;
             }
         }
-
         for rule in installed {
             if !wanted.iter().any(|wanted_rule| is_same_rule(&rule, wanted_rule)) {
                 self.delete_listed_rule(rule)?;
@@ -114,75 +144,128 @@ impl Netlink {
         Ok(())
     }
 
-    /// All rules of an address's family.
-    fn list_rules(&self, of_family: IpAddr) -> Result<Vec<RuleMessage>, rtnetlink::Error> {
+    /// The rules by port that the address `from` needs. `rules` are those that its family has now.
+    fn wanted_port_rules(
+        &self,
+        link: &KernelLink,
+        from: IpAddr,
+        needs: &ReplyNeeds<'_>,
+        rules: &[RuleMessage],
+    ) -> Result<Vec<RuleMessage>, Error> {
+        let table = REPLY_TABLE_BASE + link.index;
+        if needs.ports.is_empty() {
+            return Ok(Vec::new());
+        }
+        if self.has_foreign_interface()? || self.have_source_rules_given_way(link, from, needs, rules)? {
+            let priority = priority_before(rules);
+            return Ok(needs.ports.iter().map(|ports| port_rule(priority, table, from, ports)).collect());
+        }
+
+        // The port's other clients need no rules, so it is no error if the kernel has no policy routing, or if the
+        // container has switched IPv6 off.
+        let wanted = neighbour_rules(table, from, needs);
+        let is_possible = !wanted.is_empty() && !rules.is_empty() && self.has_usable_address(link, from)?;
+        Ok(if is_possible { wanted } else { Vec::new() })
+    }
+
+    /// Whether an address has neither the default route nor its rules for any port, because another program has rules,
+    /// or because [`Netlink::follow_default_route`] has made way for a gateway container.
+    fn have_source_rules_given_way(
+        &self,
+        link: &KernelLink,
+        from: IpAddr,
+        needs: &ReplyNeeds<'_>,
+        rules: &[RuleMessage],
+    ) -> Result<bool, Error> {
+        let may_have_gateway_container = needs.follows_default_route && !needs.other_subnets.is_empty();
+        let has_cause = may_have_gateway_container || rules.iter().any(is_foreign_rule);
+        if !has_cause || rules.iter().any(|rule| is_any_port_rule(rule, from)) {
+            return Ok(false);
+        }
+        let index = self.current_default_route(from)?.and_then(|route| route.index);
+        Ok(index.is_some_and(|index| index != link.index))
+    }
+
+    /// Fallback tunnels such as `sit0`, which some kernels put into every namespace, are down and do not count.
+    fn has_foreign_interface(&self) -> Result<bool, Error> {
+        Ok(self.links()?.iter().any(|link| link.up && !link.dead_end && !link.is_ours()))
+    }
+
+    fn has_usable_address(&self, link: &KernelLink, ip: IpAddr) -> Result<bool, Error> {
+        Ok(link.up && self.addresses()?.iter().any(|address| address.index == link.index && address.net.addr() == ip))
+    }
+
+    /// The main table's default route with the lowest metric, for an address's family.
+    fn current_default_route(&self, of_family: IpAddr) -> Result<Option<DefaultRoute>, Error> {
+        let everything = IpNet::new_assert(of_family, 0).trunc();
+        let mut best: Option<DefaultRoute> = None;
+        self.visit_routes(&mut |route, message| {
+            let is_default = route.destination == everything && is_in_main_table(&message);
+            if is_default && best.as_ref().is_none_or(|best| route.metric < best.metric) {
+                let gateways = gateways_in(&message.attributes);
+                best = Some(DefaultRoute { index: route.index, metric: route.metric, gateways });
+            }
+        })?;
+        Ok(best)
+    }
+
+    fn fill_reply_table(&self, link: &KernelLink, address: IpNet, gateway: IpAddr) -> Result<(), Error> {
+        let table = REPLY_TABLE_BASE + link.index;
+        let on_link = RouteMessageBuilder::<IpAddr>::new().output_interface(link.index).scope(RouteScope::Link);
+        let mut on_link = on_link.table_id(table).build();
+        on_link.header.address_family = family(gateway);
+        on_link.header.destination_prefix_length = address.prefix_len();
+        on_link.attributes.push(RouteAttribute::Destination(address.network().into()));
+
+        self.add_reply_route(link, on_link)?;
+        self.add_reply_route(link, default_route(link, gateway, table))
+    }
+
+    fn add_reply_route(&self, link: &KernelLink, route: RouteMessage) -> Result<(), Error> {
+        let added = self.wait(self.handle.route().add(route).execute());
+        ignoring(libc::EEXIST, added).map_err(refused(format!("cannot add a route through {}", link.name)))
+    }
+
+    /// All rules of an address's family. A kernel without policy routing for that family has none.
+    fn list_rules(&self, of_family: IpAddr) -> Result<Vec<RuleMessage>, Error> {
         let mut query = RuleMessage::default();
         query.header.family = family(of_family);
 
+        // `Netlink::dump` would miss an error that the kernel reports at the end of the dump.
         let mut rules = Vec::new();
-        for message in self.dump(&RouteNetlinkMessage::GetRule(query))? {
+        let dumped = socket::dump(&self.route_dumps, RouteNetlinkMessage::GetRule(query), &mut |message| {
             if let RouteNetlinkMessage::NewRule(rule) = message
                 && rule.header.family == family(of_family)
             {
                 rules.push(rule);
             }
+            ControlFlow::Continue(())
+        });
+        match dumped {
+            Err(e) if !lacks_policy_routing(&e) => Err(failed("cannot list routing rules")(e)),
+            _ => Ok(rules),
         }
-        Ok(rules)
     }
 
-    fn delete_listed_rule(&self, mut rule: RuleMessage) -> Result<(), rtnetlink::Error> {
+    fn delete_listed_rule(&self, mut rule: RuleMessage) -> Result<(), Error> {
         // The kernel lists more attributes than it takes back.
         rule.attributes
             .retain(|attribute| !matches!(attribute, RuleAttribute::SuppressPrefixLen(_) | RuleAttribute::Other(_)));
-        self.wait(self.handle.rule().del(rule).execute())
+        // A detach may have been faster.
+        let deleted = self.wait(self.handle.rule().del(rule).execute());
+        ignoring(libc::ENOENT, deleted).map_err(refused("cannot delete a routing rule"))
     }
 
-    fn add_rule(&self, rule: RuleMessage) -> Result<(), rtnetlink::Error> {
+    fn add_rule(&self, rule: RuleMessage) -> Result<(), Error> {
         let mut request = self.handle.rule().add();
         *request.message_mut() = rule;
-        unless_exists(self.wait(request.execute()))
-    }
-
-    /// Keeps the rules for any port of an interface that an engine has configured. `addresses` are the interface's,
-    /// each with its gateway. An address has the rules only while the interface `has_published` ports, and another of
-    /// vxmesh's interfaces carries the default route of its family.
-    ///
-    /// Otherwise they do harm. A socket that is bound to the address would bypass a VPN. And beside the interface's own
-    /// default route, the kernel would store a path MTU where a UDP socket without an address does not look.
-    pub(crate) fn follow_default_route(
-        &self,
-        link: &KernelLink,
-        addresses: &[(IpNet, IpAddr)],
-        has_published: bool,
-    ) -> Result<(), Error> {
-        let links = self.links()?;
-        let routes = self.routes()?;
-        let is_another_of_ours =
-            |index| index != link.index && links.iter().any(|it| it.index == index && it.is_ours());
-
-        // One family may have lost its address, and the other must still get its rules.
-        let mut result = Ok(());
-        for (address, gateway) in addresses {
-            let needs_rules = has_published && default_route_ifindex(&routes, *gateway).is_some_and(is_another_of_ours);
-            if needs_rules && !self.has_foreign_rules(*gateway) {
-                result = result.and(self.add_source_rules(link, *gateway, &[*address]));
-            } else {
-                self.delete_source_rules(link, address.addr());
-            }
-        }
-        result.map_err(refused(format!("cannot add a route through {}", link.name)))
-    }
-
-    /// Whether another program routes an address's family by rules, as wg-quick does.
-    fn has_foreign_rules(&self, of_family: IpAddr) -> bool {
-        self.list_rules(of_family).unwrap_or_default().iter().any(is_foreign_rule)
+        ignoring(libc::EEXIST, self.wait(request.execute())).map_err(refused("cannot add a routing rule"))
     }
 
     /// As [`Netlink::add_source_rules`]. A kernel without policy routing refuses, and the container does without.
     pub(super) fn route_replies(&self, link: &KernelLink, gateway: IpAddr, addresses: &[IpNet]) {
-        if let Err(e) = self.add_source_rules(link, gateway, addresses) {
+        if let Err(why) = self.add_source_rules(link, gateway, addresses) {
             let name = &link.name;
-            let why = reason(e);
             tracing::info!(
                 "replies from published ports cannot be routed through {name}, which has no default route: {why}"
             );
@@ -191,60 +274,54 @@ impl Netlink {
 
     /// Routes packets from those of the addresses that have the gateway's family through the gateway, instead of the
     /// default route.
-    fn add_source_rules(
-        &self,
-        link: &KernelLink,
-        gateway: IpAddr,
-        addresses: &[IpNet],
-    ) -> Result<(), rtnetlink::Error> {
+    fn add_source_rules(&self, link: &KernelLink, gateway: IpAddr, addresses: &[IpNet]) -> Result<(), Error> {
         let own = addresses.iter().map(IpNet::addr).filter(|ip| ip.is_ipv6() == gateway.is_ipv6());
-        own.flat_map(|ip| rules(link, ip)).try_for_each(|rule| self.add_rule(rule))?;
-
-        let route = default_route(link, gateway, REPLY_TABLE_BASE + link.index);
-        unless_exists(self.wait(self.handle.route().add(route).execute()))
-    }
-
-    fn delete_source_rules(&self, link: &KernelLink, from: IpAddr) {
-        for rule in rules(link, from) {
-            // Most interfaces have no rules.
-            let _ = self.wait(self.handle.rule().del(rule).execute());
-        }
+        own.flat_map(|ip| any_port_rules(link, ip)).try_for_each(|rule| self.add_rule(rule))?;
+        self.add_reply_route(link, default_route(link, gateway, REPLY_TABLE_BASE + link.index))
     }
 
     /// Removes the rules for an interface's addresses. The route goes with the interface.
     pub fn unroute_answers(&self, link: &KernelLink, addresses: &[IpAddr]) {
         for ip in addresses {
-            self.delete_source_rules(link, *ip);
-            let _ = self.replace_port_rules(REPLY_TABLE_BASE + link.index, *ip, &[]);
+            let deleted = self.list_rules(*ip).and_then(|rules| {
+                let mut of_address = rules.into_iter().filter(|rule| reply_rule_source(rule) == Some(*ip));
+                of_address.try_for_each(|rule| self.delete_listed_rule(rule))
+            });
+            // Without the address, its rules match no packet.
+            if let Err(e) = deleted {
+                tracing::debug!("the rules for {ip} on {} stay: {e}", link.name);
+            }
         }
     }
 
     /// Removes the rules of both kinds for addresses that the namespace no longer has. `docker network disconnect`
-    /// leaves them behind. They match no packet, so a failure does no harm.
-    pub(crate) fn delete_stale_reply_rules(&self) {
+    /// leaves them behind.
+    pub(crate) fn delete_stale_reply_rules(&self) -> Result<(), Error> {
         // List the rules first. An attach adds an address before its rules, so it cannot lose them here.
-        let families: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-        let listed = families.map(|family| self.list_rules(family).unwrap_or_default());
-        let Ok(present) = self.addresses() else { return };
+        let mut rules = self.list_rules(Ipv4Addr::UNSPECIFIED.into())?;
+        rules.extend(self.list_rules(Ipv6Addr::UNSPECIFIED.into())?);
+        let present = self.addresses()?;
 
-        for rule in listed.into_iter().flatten() {
+        for rule in rules {
             if reply_rule_source(&rule).is_some_and(|from| present.iter().all(|address| address.net.addr() != from)) {
+                // It matches no packet, so a failure does no harm.
                 let _ = self.delete_listed_rule(rule);
             }
         }
+        Ok(())
     }
 }
 
-/// The interface of the default route that the kernel uses for an address's family.
-fn default_route_ifindex(routes: &[KernelRoute], of_family: IpAddr) -> Option<u32> {
-    let everything = IpNet::new_assert(of_family, 0).trunc();
-    routes.iter().filter(|route| route.destination == everything).min_by_key(|route| route.metric)?.index
+/// Whether a dump of rules has failed because the kernel has no policy routing at all, or none for that family.
+fn lacks_policy_routing(e: &io::Error) -> bool {
+    matches!(e.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT))
 }
 
-fn unless_exists(added: Result<(), rtnetlink::Error>) -> Result<(), rtnetlink::Error> {
-    match added {
-        Err(e) if errno(&e) == Some(libc::EEXIST) => Ok(()),
-        added => added,
+/// Takes an errno which says that there was nothing to do for a success.
+fn ignoring(harmless: i32, result: Result<(), rtnetlink::Error>) -> Result<(), rtnetlink::Error> {
+    match result {
+        Err(e) if errno(&e) == Some(harmless) => Ok(()),
+        result => result,
     }
 }
 
@@ -255,10 +332,11 @@ pub(super) fn priority_of(rule: &RuleMessage) -> Option<u32> {
     })
 }
 
-/// A priority that puts a rule before all these. No fixed priority does: wg-quick's rules get the next lower ones.
+/// A priority that puts a rule by port before all others. No fixed one does: wg-quick's rules get the next lower ones.
 fn priority_before(rules: &[RuleMessage]) -> u32 {
+    let others = rules.iter().filter(|rule| !is_port_rule(rule));
     // Priority 0 is that of the local table, and stays first.
-    let priorities = rules.iter().filter_map(priority_of).filter(|priority| *priority > 0);
+    let priorities = others.filter_map(priority_of).filter(|priority| *priority > 0);
     let first = priorities.fold(REPLY_RULE_PRIORITY, u32::min);
     first.max(2) - 1
 }
@@ -267,10 +345,11 @@ fn priority_before(rules: &[RuleMessage]) -> u32 {
 /// then apply to all.
 fn is_same_rule(listed: &RuleMessage, wanted: &RuleMessage) -> bool {
     let has_ports = listed.attributes.iter().any(|attribute| matches!(attribute, RuleAttribute::SourcePortRange(_)));
-    wanted.attributes.iter().all(|attribute| match attribute {
+    let has_all_attributes = wanted.attributes.iter().all(|attribute| match attribute {
         RuleAttribute::SourcePortRange(_) | RuleAttribute::IpProtocol(_) if !has_ports => true,
         _ => listed.attributes.contains(attribute),
-    })
+    });
+    has_all_attributes && listed.header.dst_len == wanted.header.dst_len
 }
 
 /// Whether a rule is neither ours nor one of the kernel's, which come first and last.
@@ -284,11 +363,20 @@ fn is_port_rule(rule: &RuleMessage) -> bool {
     leads_to_reply_table(rule) && priority_of(rule).is_some_and(|priority| priority < REPLY_RULE_PRIORITY)
 }
 
+fn is_port_rule_of(rule: &RuleMessage, from: IpAddr) -> bool {
+    reply_rule_source(rule) == Some(from) && is_port_rule(rule)
+}
+
+/// Whether [`any_port_rules`] has made a rule for this address.
+fn is_any_port_rule(rule: &RuleMessage, from: IpAddr) -> bool {
+    reply_rule_source(rule) == Some(from) && !is_port_rule(rule)
+}
+
 fn leads_to_reply_table(rule: &RuleMessage) -> bool {
     rule.attributes.iter().any(|attribute| matches!(attribute, RuleAttribute::Table(REPLY_TABLE_BASE..REPLY_TABLE_END)))
 }
 
-/// The address for which [`port_rule`] or [`rules`] has made a rule. `None` for the rules of other programs.
+/// The address for which [`port_rule`] or [`any_port_rules`] has made a rule. `None` for the rules of other programs.
 fn reply_rule_source(rule: &RuleMessage) -> Option<IpAddr> {
     let skips_default_route = rule.attributes.contains(&RuleAttribute::SuppressPrefixLen(0));
     let is_ours = leads_to_reply_table(rule) || (skips_default_route && priority_of(rule) == Some(REPLY_RULE_PRIORITY));
@@ -307,6 +395,23 @@ fn port_rule(priority: u32, table: u32, from: IpAddr, (protocol, ports): &ReplyP
     rule
 }
 
+/// The rules for replies to clients on the container's other networks, which the main table would send there directly.
+/// They name the ports, because a container that masquerades also sends there from this address.
+fn neighbour_rules(table: u32, from: IpAddr, needs: &ReplyNeeds<'_>) -> Vec<RuleMessage> {
+    // A container may be attached to one network twice.
+    let is_other = |subnet: &&IpNet| subnet.addr().is_ipv6() == from.is_ipv6() && !subnet.contains(&from);
+
+    let rules = needs.other_subnets.iter().filter(is_other).flat_map(|subnet| {
+        needs.ports.iter().map(move |ports| {
+            let mut rule = port_rule(NEIGHBOUR_RULE_PRIORITY, table, from, ports);
+            rule.header.dst_len = subnet.prefix_len();
+            rule.attributes.push(RuleAttribute::Destination(subnet.network()));
+            rule
+        })
+    });
+    rules.take(MAX_NEIGHBOUR_RULES).collect()
+}
+
 fn source_rule(priority: u32, table: u32, from: IpAddr) -> RuleMessage {
     let mut rule = RuleMessage::default();
     rule.header.family = family(from);
@@ -317,7 +422,7 @@ fn source_rule(priority: u32, table: u32, from: IpAddr) -> RuleMessage {
 }
 
 /// The rules for packets from an address: first the main table without its default route, then the interface's table.
-fn rules(link: &KernelLink, from: IpAddr) -> [RuleMessage; 2] {
+fn any_port_rules(link: &KernelLink, from: IpAddr) -> [RuleMessage; 2] {
     let mut main = source_rule(REPLY_RULE_PRIORITY, RouteHeader::RT_TABLE_MAIN.into(), from);
     main.attributes.push(RuleAttribute::SuppressPrefixLen(0));
     [main, source_rule(REPLY_RULE_PRIORITY + 1, REPLY_TABLE_BASE + link.index, from)]
@@ -325,22 +430,66 @@ fn rules(link: &KernelLink, from: IpAddr) -> [RuleMessage; 2] {
 
 #[cfg(test)]
 mod tests {
+    use rtnetlink::packet_core::{DoneMessage, NetlinkHeader, NetlinkMessage, NetlinkPayload};
+    use rtnetlink::packet_route::link::LinkMessage;
+    use socket2::{Domain, Socket, Type};
+
+    use super::super::link;
     use super::*;
 
     const V4: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 2));
     const V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, 2));
 
+    /// A connection whose dumps get these answers in place of the kernel's, and the socket that must outlive them.
+    fn with_dumps(answers: Vec<NetlinkPayload<RouteNetlinkMessage>>) -> (Netlink, Socket) {
+        let (route_dumps, kernel) = Socket::pair(Domain::UNIX, Type::DGRAM, None).unwrap();
+        for answer in answers {
+            let mut message = NetlinkMessage::new(NetlinkHeader::default(), answer);
+            message.finalize();
+            let mut bytes = vec![0; message.buffer_len()];
+            message.serialize(&mut bytes);
+            kernel.send(&bytes).unwrap();
+        }
+        (Netlink { route_dumps, ..Netlink::open().unwrap() }, kernel)
+    }
+
+    fn end_of_dump(errno: i32) -> NetlinkPayload<RouteNetlinkMessage> {
+        let mut done = DoneMessage::default();
+        done.code = -errno;
+        NetlinkPayload::Done(done)
+    }
+
     #[test]
     fn each_family_has_the_default_route_with_the_lowest_metric() {
-        let routes = [("10.1.0.0/24", 1, 0), ("::/0", 2, 2048), ("::/0", 3, 1024), ("0.0.0.0/0", 4, 100)];
-        let routes = routes.map(|(to, index, metric)| {
-            let destination = to.parse().unwrap();
-            KernelRoute { destination, index: Some(index), source: None, metric, mtu: None }
-        });
+        let route = |gateway, index, metric| {
+            let link = KernelLink { index, ..link(LinkMessage::default()) };
+            let mut route = default_route(&link, gateway, RouteHeader::RT_TABLE_MAIN.into());
+            route.attributes.push(RouteAttribute::Priority(metric));
+            NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route))
+        };
+        let current = |of_ipv4: &[_], of_family| {
+            let of_ipv6 = [end_of_dump(0), route(V6, 2, 2048), route(V6, 3, 1024), end_of_dump(0)];
+            let (netlink, _kernel) = with_dumps([of_ipv4, &of_ipv6].concat());
+            netlink.current_default_route(of_family).unwrap().map(|route| (route.index, route.gateways))
+        };
 
-        assert_eq!(default_route_ifindex(&routes, V4), Some(4));
-        assert_eq!(default_route_ifindex(&routes, V6), Some(3));
-        assert_eq!(default_route_ifindex(&routes[..3], V4), None);
+        assert_eq!(current(&[route(V4, 4, 100)], V4), Some((Some(4), vec![V4])));
+        assert_eq!(current(&[route(V4, 4, 100)], V6), Some((Some(3), vec![V6])));
+        assert_eq!(current(&[], V4), None);
+    }
+
+    #[test]
+    fn a_failed_dump_of_rules_is_an_error_unless_the_kernel_has_no_policy_routing() {
+        // Without ports and without listed rules, nothing is changed in this machine's namespace.
+        let needs = ReplyNeeds { addresses: &[(V4.into(), V4)], ..ReplyNeeds::default() };
+        let sync = |errno| {
+            let (netlink, _kernel) = with_dumps(vec![end_of_dump(errno)]);
+            netlink.sync_reply_rules(&link(LinkMessage::default()), &needs).map_err(|e| e.to_string())
+        };
+
+        assert!(sync(libc::ENOBUFS).unwrap_err().contains("cannot list routing rules"));
+        assert_eq!(sync(libc::EOPNOTSUPP), Ok(()));
+        assert_eq!(sync(libc::EAFNOSUPPORT), Ok(()));
     }
 
     #[test]
