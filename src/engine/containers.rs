@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 use vxmesh_datapath::core::policy::Labels;
 
-use super::podman_labels;
+use super::podman_labels::{self, PluginKind};
 use super::settings::EngineSettings;
 use crate::api::{self, Holder, Protocol, Sandbox};
 use crate::client::{Client, ClientError};
@@ -55,6 +55,7 @@ pub(super) fn endpoints(daemon: &Client) -> anyhow::Result<Vec<api::Endpoint>> {
 /// Attaches a container. The daemon gets its namespace as a path and as an open descriptor.
 pub(super) fn attach(
     daemon: &Client,
+    plugin: PluginKind,
     mut request: api::Attach,
     settings: EngineSettings,
     labels: Labels,
@@ -70,7 +71,7 @@ pub(super) fn attach(
 
     let EngineSettings { rules, rate } = settings;
     let mut request = api::AttachWithPolicy { labels, rules, rate, ..request.into() };
-    podman_labels::add(daemon, &mut request)?;
+    podman_labels::add(daemon, plugin, &mut request)?;
     Ok(post_attach(daemon, request)?)
 }
 

@@ -27,6 +27,15 @@ const PODMAN_TIMEOUT: Duration = Duration::from_secs(20);
 const PODMAN_STORE_OPTIONS: [&str; 5] = ["--root", "--runroot", "--storage-driver", "--tmpdir", "--db-backend"];
 /// The first words of the commands in which Podman calls a plug-in.
 const PODMAN_VERBS: [&str; 9] = ["run", "start", "restart", "container", "pod", "kube", "play", "network", "system"];
+/// Starts the id of a container of Buildah, which `podman build` uses too. Podman's own ids are hexadecimal.
+const BUILDAH_ID_PREFIX: &str = "buildah-";
+
+/// The interface by which an engine has called the plug-in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PluginKind {
+    Cni,
+    Netavark,
+}
 
 #[derive(Debug, Default, Deserialize)]
 struct PodmanContainer {
@@ -131,8 +140,16 @@ struct CallingPodman {
 /// Adds a Podman container's labels to the request that attaches it to a network, with the firewall rules and the
 /// bandwidth limit that they ask for. Podman passes no labels to network plug-ins, so this asks the Podman that has
 /// started the plug-in. Does nothing under another engine. An error keeps the container from starting.
-pub(super) fn add(daemon: &Client, request: &mut api::AttachWithPolicy) -> anyhow::Result<()> {
-    let Some((podman, id)) = CallingPodman::find().zip(request.endpoint.container.clone()) else { return Ok(()) };
+pub(super) fn add(daemon: &Client, plugin: PluginKind, request: &mut api::AttachWithPolicy) -> anyhow::Result<()> {
+    // The container of a build step has no labels, and Podman does not know it.
+    let id = request.endpoint.container.clone().filter(|id| !id.starts_with(BUILDAH_ID_PREFIX));
+    let Some(id) = id else { return Ok(()) };
+
+    // Many engines use CNI, but besides Buildah only Podman uses netavark, whatever its program is called.
+    let Some(podman) = CallingPodman::find() else {
+        request.labels_unknown = plugin == PluginKind::Netavark;
+        return Ok(());
+    };
 
     // If Podman does not answer, attach the container all the same, since most have no rules. The daemon reports
     // `labels_unknown` as a problem.
@@ -262,7 +279,7 @@ impl CallingPodman {
         let program = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
         // The kernel appends this if Podman was upgraded while its service ran.
         let program = Path::new(program.to_str()?.trim_end_matches(" (deleted)")).to_owned();
-        program.file_name().filter(|name| *name == "podman")?;
+        program.file_name()?.to_str().filter(|name| is_podman_program(name))?;
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let line = String::from_utf8_lossy(&line);
 
@@ -338,6 +355,11 @@ impl CallingPodman {
     }
 }
 
+/// Nix puts a script in Podman's place, and renames the program. Each further wrapper appends an underscore.
+fn is_podman_program(file_name: &str) -> bool {
+    file_name == "podman" || file_name.trim_end_matches('_') == ".podman-wrapped"
+}
+
 /// Picks [`PODMAN_STORE_OPTIONS`] from a command line, up to the verb: the container's own command may have a `--root`.
 fn store_options<'a>(arguments: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut options = Vec::new();
@@ -374,6 +396,12 @@ mod tests {
         assert!(given.host_gateway && given.endpoint.service.as_deref() == Some("shop"));
         assert_eq!(request("-d", &format!("web {options}"), "vxmesh.team").unwrap(), api::AttachWithPolicy::default());
         assert!(request("-d", "web", "vxmesh.servce").unwrap_err().to_string().contains(SERVICE_LABEL));
+    }
+
+    #[test]
+    fn podman_is_recognized_behind_the_wrappers_of_nix() {
+        assert!(["podman", ".podman-wrapped", ".podman-wrapped_"].into_iter().all(is_podman_program));
+        assert!(!["podman-compose", ".podman-compose-wrapped", "netavark"].into_iter().any(is_podman_program));
     }
 
     #[test]

@@ -31,6 +31,7 @@ use serde_json::Value;
 use self::error::CniError;
 use self::request::{CniCommand, CniConfig, CniEnv};
 use super::containers;
+use super::podman_labels::PluginKind;
 use crate::api;
 use crate::client::Client;
 
@@ -104,7 +105,8 @@ impl CniPlugin {
         let labels = self.config.labels()?;
         let resolvers =
             self.config.resolver()?.addresses(&self.client, &request.network).map_err(|e| self.failed(&e))?;
-        let endpoint = containers::attach(&self.client, request, settings, labels).map_err(|e| self.failed(&e))?;
+        let endpoint = containers::attach(&self.client, PluginKind::Cni, request, settings, labels)
+            .map_err(|e| self.failed(&e))?;
         Ok(result::added(&self.config, &endpoint, call, &resolvers))
     }
 

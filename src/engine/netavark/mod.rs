@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 use vxmesh_datapath::core::limits::abridge::abridge;
 
 use self::request::{NetavarkExec, NetavarkNetwork};
-use super::{containers, podman_labels};
+use super::containers;
+use super::podman_labels::{self, PluginKind};
 use crate::api;
 use crate::client::Client;
 use crate::host::config::user_dirs::UserDirs;
@@ -91,7 +92,8 @@ fn parse<T: serde::de::DeserializeOwned>(text: &str) -> anyhow::Result<T> {
 fn setup(daemon: &Client, netns: &str, call: &NetavarkExec) -> anyhow::Result<Value> {
     let request = call.attach(netns)?;
     let resolvers = call.resolver()?.addresses(daemon, &request.network).context("vxmesh")?;
-    let endpoint = containers::attach(daemon, request, call.settings()?, Default::default()).context("vxmesh")?;
+    let endpoint = containers::attach(daemon, PluginKind::Netavark, request, call.settings()?, Default::default())
+        .context("vxmesh")?;
 
     let mut subnets = Vec::new();
     for address in &endpoint.addresses {

@@ -9,6 +9,7 @@ use support::fabric::Fabric;
 use support::host::{Host, binary};
 use support::lab::wait_network;
 use support::netns::Netns;
+use support::problems::wait_named;
 use support::root;
 
 /// Calls the plug-in of a host. Returns whether the call has succeeded, and the answer.
@@ -109,4 +110,28 @@ fn two_podmans_share_a_network() {
         }
         assert!(!container.has_interface("eth0"));
     }
+}
+
+#[test]
+fn the_labels_of_an_unrecognized_caller_are_unknown_but_buildah_has_none() {
+    need!(root());
+    let fabric = Fabric::new();
+    let [host] = &fabric.cluster::<1>();
+    host.ok("network create blue");
+    host.ok("policy deny tier=db 192.0.2.250");
+
+    // The caller is this test's program.
+    let _containers = [("buildah-buildah1234", "step"), ("5f0c1d2e3a4b", "store")].map(|(id, name)| {
+        let container = Netns::new("c");
+        let request = json!({
+            "container_id": id, "container_name": name,
+            "network": { "name": "blue" }, "network_options": { "interface_name": "eth0" },
+        });
+        let (ok, answer) = call(host, &["setup", &container.path().display().to_string()], &request);
+        assert!(ok, "{answer}");
+        container
+    });
+
+    wait_named(host, "labels_unread", &["store"]);
+    assert!(!host.has_problem("labels_unread", &["step"]), "{:?}", host.problems());
 }

@@ -165,7 +165,8 @@ problems! {
             Why "{why}";
         Host labels_unread[container]() =>
             "container {container} is running without its labels and the rules they define"
-            Do "find out why `podman generate spec {container}` fails, then restart the container";
+            Do "check that Podman's program is called podman and that `podman generate spec {container}` works, then \
+                restart the container";
         Host podman_labels_unchecked(why) => "the labels of Podman containers cannot be checked"
             So "their rules may not be enforced"
             Why "{why}"
