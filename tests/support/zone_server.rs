@@ -67,7 +67,7 @@ impl Zone {
     fn serve(&self, udp: &UdpSocket, tcp: &TcpListener) {
         let mut buffer = [0; 4096];
         while let Ok((length, client)) = udp.recv_from(&mut buffer) {
-            let _ = udp.send_to(&self.answer(&buffer[..length]), client);
+            let _ = udp.send_to(&self.answer_datagram(&buffer[..length]), client);
         }
         while let Ok((mut stream, _)) = tcp.accept() {
             let mut length = [0; 2];
@@ -78,6 +78,18 @@ impl Zone {
                 let _ = stream.write_all(&[&(answer.len() as u16).to_be_bytes(), &answer[..]].concat());
             }
         }
+    }
+
+    /// An answer that is too long for the client has no records, and the flag TC.
+    fn answer_datagram(&self, query: &[u8]) -> Vec<u8> {
+        let answer = self.answer(query);
+        if answer.len() <= Message::from_vec(query).unwrap().max_payload().into() {
+            return answer;
+        }
+        let mut reply = Message::from_vec(&answer).unwrap();
+        reply.answers.clear();
+        reply.metadata.truncation = true;
+        reply.to_vec().unwrap()
     }
 
     fn answer(&self, query: &[u8]) -> Vec<u8> {

@@ -337,6 +337,11 @@ impl<C> PendingDnsQuery<C> {
         DnsRequest::read(&self.message).map(|r| r.truncate_to_limit(transport, answer)).unwrap_or_default()
     }
 
+    /// Whether to ask the resolver again over TCP, because it has truncated `answer`, and the client cannot do that.
+    pub fn needs_tcp_retry(&self, transport: DnsTransport, answer: &[u8]) -> bool {
+        DnsRequest::read(&self.message).is_some_and(|request| request.needs_whole_answer(transport, answer))
+    }
+
     /// Whether the name has no dot.
     pub fn is_single_label(&self) -> bool {
         let label = usize::from(self.message[DNS_HEADER_LEN]);

@@ -21,7 +21,8 @@ pub enum DnsTransport {
     /// UDP. The answer has at most this many bytes. A longer answer is truncated (TC), and the
     /// client asks again over TCP.
     Datagram(u16),
-    /// UDP from a server without TCP. An answer without all records is not marked as truncated.
+    /// UDP from a server without TCP. An answer that has only some of the addresses, or of the cluster's own records,
+    /// is not marked as truncated.
     DatagramOnly(u16),
     /// TCP. The answer has up to 65535 bytes.
     Tcp,
@@ -187,27 +188,50 @@ impl DnsRequest {
     /// the limit, and musl would read the first 512 bytes only.
     pub(super) fn truncate_to_limit(&self, transport: DnsTransport, answer: Vec<u8>) -> Vec<u8> {
         let limit = self.limit(transport);
-        if answer.len() <= limit {
+        if answer.len() <= limit && !self.needs_whole_answer(transport, &answer) {
             return answer;
         }
         let Ok(mut reply) = Message::from_vec(&answer) else {
-            return self.refuse(ResponseCode::ServFail);
+            // A resolver may truncate in the middle of a record.
+            return if answer.len() <= limit { answer } else { self.refuse(ResponseCode::ServFail) };
         };
+
         reply.additionals.clear();
         loop {
-            let bytes = encode(&reply);
-            if bytes.len() <= limit {
-                return bytes;
+            let length = encode(&reply).len();
+            if length <= limit {
+                break;
             }
             if reply.answers.is_empty() {
-                return self.reply(transport, Vec::new(), Vec::new(), false);
+                reply = self.head(ResponseCode::NoError);
+                reply.metadata.truncation = true;
+                break;
             }
             // Drop the authority section first: clients do not need it beside answers.
             if std::mem::take(&mut reply.authorities).is_empty() {
-                reply.answers.truncate(reply.answers.len() * limit / bytes.len());
-                reply.metadata.truncation = matches!(transport, DnsTransport::Datagram(_));
+                reply.answers.truncate(reply.answers.len() * limit / length);
+                reply.metadata.truncation = true;
             }
         }
+
+        // After TC, glibc would try TCP and fail, although any address will do. Of other types, such as TXT, the client
+        // may need just the record that is missing.
+        let has_address = reply.answers.iter().any(|record| record.record_type().is_ip_addr());
+        if has_address && self.takes_some_addresses(transport) {
+            reply.metadata.truncation = false;
+        }
+        encode(&reply)
+    }
+
+    /// Whether a resolver has truncated addresses for a client that cannot ask again over TCP.
+    pub(super) fn needs_whole_answer(&self, transport: DnsTransport, answer: &[u8]) -> bool {
+        let header = Header::read(&mut BinDecoder::new(answer));
+        self.takes_some_addresses(transport) && header.is_ok_and(|header| header.metadata.truncation)
+    }
+
+    fn takes_some_addresses(&self, transport: DnsTransport) -> bool {
+        let asks_for_addresses = self.query.as_ref().is_some_and(|query| query.query_type().is_ip_addr());
+        asks_for_addresses && matches!(transport, DnsTransport::DatagramOnly(_))
     }
 
     fn head(&self, code: ResponseCode) -> Message {

@@ -334,6 +334,10 @@ impl PendingUpstreamQuery<'_> {
             let Some(attempt) = attempt else { break };
 
             match self.ask_one_resolver(transport, &attempt).await {
+                ResolverReply::Answer(truncated) if self.query.needs_tcp_retry(transport, &truncated) => {
+                    let whole = self.retry_over_tcp(&attempt).await;
+                    return self.query.fit(transport, whole.unwrap_or(truncated));
+                }
                 ResolverReply::Answer(answer) => return self.query.fit(transport, answer),
                 ResolverReply::Error => no_resolver_replied = false,
                 ResolverReply::Silence => {}
@@ -364,6 +368,19 @@ impl PendingUpstreamQuery<'_> {
                 service.forwarder().failed(service.now(), &self.query);
                 ResolverReply::Silence
             }
+        }
+    }
+
+    /// Repeats an attempt whose answer was truncated, within its deadline. A failure does not count against the
+    /// resolver, which has answered over UDP.
+    async fn retry_over_tcp(&mut self, attempt: &UpstreamAttempt) -> Option<Vec<u8>> {
+        let service = self.service;
+        let deadline = service.started + attempt.deadline;
+        let exchange =
+            upstream::exchange(DnsTransport::Tcp, attempt, |answer| service.forwarder().heard(&mut self.query, answer));
+        match timeout_at(deadline.into(), exchange).await {
+            Ok(Ok(UpstreamOutcome::Answer(answer))) => Some(answer),
+            _ => None,
         }
     }
 

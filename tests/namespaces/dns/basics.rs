@@ -10,6 +10,7 @@ use support::dns::{ELSEWHERE, Manner, Upstream, can, code, data, dig, host, last
 use support::host::{Host, binary};
 use support::lab::{Family, Pair};
 use support::netns::{Netns, Output};
+use support::zone_server::{ZoneServer, address_record};
 use support::{CONVERGENCE_WAIT, resumed, wait_until};
 
 const LOCAL: Ipv4Addr = Ipv4Addr::LOCALHOST;
@@ -110,6 +111,24 @@ fn the_gateway_answers_each_query_of_a_super_frame() {
         let len = resumed(|| socket.recv(&mut answer)).unwrap();
         assert_eq!(last_address(&answer[..len]).unwrap(), Ipv4Addr::new(10, 1, 0, 2));
     }
+}
+
+#[test]
+fn the_gateway_returns_the_addresses_that_fit_of_a_long_external_answer() {
+    need!(can());
+    let host = host(&["127.0.0.1"]);
+    let zone = host.ns.enter(ZoneServer::start);
+    let addresses = (1..=40).map(|n| address_record("many.test", &format!("198.51.100.{n}")));
+    zone.set_records("many.test", addresses.collect());
+    host.ok("network create red --subnet 10.1.0.0/24");
+    let container = Netns::new("box");
+    attach(&host, "red", &container, "web", "");
+
+    // Without EDNS, an answer has at most 512 bytes. After TC, dig would try TCP, and get nothing.
+    wait_until("the gateway returns most addresses", || {
+        let answer = container.try_run("dig @10.1.0.1 +time=5 +tries=1 +noedns +short many.test").out;
+        (25..=30).contains(&answer.matches("198.51.100.").count())
+    });
 }
 
 #[test]

@@ -107,6 +107,29 @@ fn an_answer_that_is_too_long_for_the_client_is_compressed_or_cut() {
 }
 
 #[test]
+fn a_gateway_cuts_only_addresses_in_silence() {
+    const TC: u8 = 0x02;
+    let gateway = DnsTransport::DatagramOnly(1400);
+    let query = |kind| forwarder(1).begin(ms(0), 1, question("Www.Example.com.", kind).to_vec().unwrap()).unwrap();
+    let is_marked = |kind, answer| query(kind).fit(gateway, answer)[2] & TC != 0;
+    let truncated = |mut answer: Vec<u8>| {
+        answer[2] |= TC;
+        answer
+    };
+
+    assert!(query(RecordType::AAAA).needs_tcp_retry(gateway, &truncated(long_answer(0, 0))));
+    assert!(!query(RecordType::A).needs_tcp_retry(gateway, &long_answer(0, 1)));
+    assert!(!query(RecordType::A).needs_tcp_retry(DnsTransport::Datagram(1400), &truncated(long_answer(0, 0))));
+    assert!(!query(RecordType::TXT).needs_tcp_retry(gateway, &truncated(long_answer(0, 0))));
+
+    assert!(is_marked(RecordType::TXT, long_answer(0, 50)));
+    assert!(is_marked(RecordType::A, long_answer(40, 1)), "only aliases fit");
+    // If the resolver has no TCP, its truncated answer is all that there is.
+    assert!(!is_marked(RecordType::A, truncated(long_answer(0, 2))));
+    assert!(is_marked(RecordType::A, truncated(long_answer(0, 0))));
+}
+
+#[test]
 fn only_answers_to_the_question_count() {
     let mut f = forwarder(1);
     let mut query = f.begin(ms(0), 1, message()).unwrap();
