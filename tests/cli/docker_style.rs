@@ -160,6 +160,7 @@ fn a_service_is_named_by_an_option_and_has_no_image() {
 fn service_ps_lists_backends() {
     let (table, _) = ask("service ps shop", [service("shop")]);
     assert!(table.starts_with("NAME   NETWORK") && table.lines().count() == 4, "{table}");
+    assert!(table.lines().next().unwrap().ends_with("ENDPOINT ID"), "{table}");
     let (names, _) = ask("service ps shop --format {{.Name}}", [service("shop")]);
     assert_eq!(names, "box1\nbox2\nbox3\n");
 }

@@ -145,7 +145,7 @@ fn inspect_says_why_an_endpoint_takes_none() {
         "NETWORK     web 10.1.0.100,fd00:1::100\n",
         "BACKENDS    2/3\n",
         "WARNING     something is odd\n",
-        "box3   web       10.1.0.2    host-b   1        host away   host host-c does not answer\n",
+        "box3   web       10.1.0.2    host-b   1        host away   host host-c does not answer   fefefefefefe\n",
     ] {
         assert!(page.contains(line), "{line:?} in\n{page}");
     }

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use super::objects::{self, InspectFormatArg, ListArgs};
 use crate::api::{self, EndpointFilter, Holder, Sandbox};
 use crate::cli::args::{parse, ports};
-use crate::cli::output::container_names::engine_name;
+use crate::cli::output::container_names::engine_names;
 use crate::cli::output::{self, row};
 use crate::client::Client;
 
@@ -88,13 +88,14 @@ fn table(endpoints: &[api::Endpoint], listing: &ListArgs) -> String {
         header.push("PORTS");
     }
 
+    let engine_names = engine_names(endpoints);
     let rows = endpoints.iter().map(|endpoint| {
         let service = output::list(endpoint.service.iter().map(|service| &service.name));
         let addresses = output::list(endpoint.addresses.iter().map(|address| address.addr()));
         let place = short_place(&endpoint.holder);
         let place = if endpoint.away { output::highlight(place + ", away") } else { place };
 
-        let name = engine_name(endpoint).unwrap_or(&endpoint.name);
+        let name = engine_names.get(endpoint.id.as_str()).copied().unwrap_or(&endpoint.name);
         let mut cells = row([&listing.id(&endpoint.id), name, &endpoint.network, &service, &addresses, &place]);
         if has_ports {
             // `closed` is about this host, and the endpoint may be on another one.

@@ -375,14 +375,11 @@ fn summary(
 
 fn backend_table(client: &Client, backends: &[api::Backend]) -> String {
     let names = ContainerNames::of(client, backends.iter().map(|backend| backend.name.as_str()));
-    // The first column is always one that `--weight` accepts, which a name that two replicas share is not.
-    let needs_ids = backends.iter().any(|backend| names.name(&backend.name) != backend.name);
-    let first_column = usize::from(!needs_ids);
 
-    let header = ["ENDPOINT ID", "NAME", "NETWORK", "ADDRESSES", "HOST", "WEIGHT", "STATE", "REASON"];
+    // `--weight` accepts the id, but not a name that two replicas share. It comes last, since scripts count columns.
+    let header = ["NAME", "NETWORK", "ADDRESSES", "HOST", "WEIGHT", "STATE", "REASON", "ENDPOINT ID"];
     let rows = backends.iter().map(|backend| {
-        let cells = [
-            output::short(&backend.id),
+        vec![
             names.name(&backend.name).to_owned(),
             backend.network.clone(),
             output::list(&backend.addresses),
@@ -393,8 +390,8 @@ fn backend_table(client: &Client, backends: &[api::Backend]) -> String {
                 state => state.name().to_owned(),
             },
             backend.reason.clone().unwrap_or_default(),
-        ];
-        cells[first_column..].to_vec()
+            output::short(&backend.id),
+        ]
     });
-    output::table(&header[first_column..], rows)
+    output::table(&header, rows)
 }

@@ -12,9 +12,38 @@ use crate::api::{Endpoint, EndpointFilter, Holder};
 use crate::cli::output;
 use crate::client::Client;
 
-/// The name of an endpoint's container in its engine, if the endpoint could not get that name.
-pub(in crate::cli) fn engine_name(endpoint: &Endpoint) -> Option<&String> {
-    endpoint.aliases.first().filter(|_| endpoint.name == output::short(&endpoint.id))
+/// The names that containers have in their engine, by the ids of those endpoints that could not get them.
+///
+/// A name above 63 characters is no alias either. The first alias is then one that all replicas share, such as their
+/// service's, so containers that would look alike on one host are left out.
+pub(in crate::cli) fn engine_names(endpoints: &[Endpoint]) -> BTreeMap<&str, &str> {
+    let mut containers: BTreeMap<_, BTreeSet<&String>> = BTreeMap::new();
+    for endpoint in endpoints {
+        let name = first_alias_for_id(endpoint).unwrap_or(&endpoint.name);
+        let container = endpoint.container.as_ref().unwrap_or(&endpoint.id);
+        containers.entry((name, remote_host(endpoint))).or_default().insert(container);
+    }
+
+    let mut names = BTreeMap::new();
+    for endpoint in endpoints {
+        if let Some(name) = first_alias_for_id(endpoint)
+            && containers[&(name, remote_host(endpoint))].len() == 1
+        {
+            names.insert(endpoint.id.as_str(), name);
+        }
+    }
+    names
+}
+
+fn first_alias_for_id(endpoint: &Endpoint) -> Option<&str> {
+    endpoint.aliases.first().filter(|_| endpoint.name == output::short(&endpoint.id)).map(String::as_str)
+}
+
+fn remote_host(endpoint: &Endpoint) -> Option<&str> {
+    match &endpoint.holder {
+        Holder::Remote { node, .. } => Some(node),
+        _ => None,
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -23,14 +52,14 @@ struct ContainerName {
     host: String,
 }
 
-/// The containers that have an [`engine_name`], by the names of their endpoints.
+/// The containers that have one of the [`engine_names`], by the names of their endpoints.
 #[derive(Debug, Default, Serialize)]
 #[serde(transparent)]
 pub(in crate::cli) struct ContainerNames {
     known: BTreeMap<String, ContainerName>,
-    /// Ids that no endpoint has any more, so that `flows --follow` does not ask for them again.
+    /// Ids that are gone or are shown as they are, so that `flows --follow` does not ask for them again.
     #[serde(skip)]
-    gone: BTreeSet<String>,
+    without_name: BTreeSet<String>,
 }
 
 impl ContainerNames {
@@ -44,24 +73,25 @@ impl ContainerNames {
     /// Adds the containers behind these names. A large cluster's list of endpoints is long, so this asks for it only if
     /// a name is a new id. If the daemon does not answer, the table shows the ids.
     pub(in crate::cli) fn look_up(&mut self, client: &Client, mut names: Vec<&str>) {
-        names.retain(|name| output::is_short_id(name) && !self.known.contains_key(*name) && !self.gone.contains(*name));
+        names.retain(|name| {
+            output::is_short_id(name) && !self.known.contains_key(*name) && !self.without_name.contains(*name)
+        });
         if names.is_empty() {
             return;
         }
         let Ok(endpoints) = client.endpoints(&EndpointFilter { away: true, ..Default::default() }) else { return };
         let Ok(status) = client.status() else { return };
 
-        self.gone.extend(names.into_iter().map(str::to_owned));
+        self.without_name.extend(names.into_iter().map(str::to_owned));
+        let engine_names = engine_names(&endpoints);
         for endpoint in &endpoints {
-            // A container that has just started gets its aliases a moment later.
-            self.gone.remove(&endpoint.name);
-
-            let Some(name) = engine_name(endpoint) else { continue };
-            let host = match &endpoint.holder {
-                Holder::Remote { node, .. } => node,
-                _ => &status.details.status.name,
-            };
-            self.known.insert(endpoint.name.clone(), ContainerName { name: name.clone(), host: host.clone() });
+            if let Some(name) = engine_names.get(endpoint.id.as_str()) {
+                let host = remote_host(endpoint).unwrap_or(&status.details.status.name).to_owned();
+                self.known.insert(endpoint.name.clone(), ContainerName { name: (*name).to_owned(), host });
+            } else if endpoint.aliases.is_empty() {
+                // A container that has just started gets its aliases a moment later.
+                self.without_name.remove(&endpoint.name);
+            }
         }
     }
 

@@ -133,7 +133,7 @@ pub(super) fn coloured(text: &str) -> String {
 }
 
 /// Draws rows within a width, if no word must be split for that. Lists get a line for each item, then the sentences of
-/// the last column are wrapped.
+/// the [`wrapped_column`] are wrapped.
 fn fit(mut rows: Vec<Vec<String>>, width: Option<u16>, indent: &str) -> String {
     let text = draw(&rows, None, indent);
     let Some(width) = width.filter(|width| widest(text.lines()) > usize::from(*width)) else {
@@ -147,13 +147,21 @@ fn fit(mut rows: Vec<Vec<String>>, width: Option<u16>, indent: &str) -> String {
     let text = draw(&rows, None, indent);
     let text_width = widest(text.lines());
 
-    let last_column = rows.iter().filter_map(|row| row.last()).flat_map(|cell| cell.lines());
-    let other_columns_width = text_width - widest(last_column.clone());
-    let wrapped_width = other_columns_width + widest(last_column.flat_map(str::split_whitespace));
+    let wrapped = wrapped_column(&rows);
+    let sentences = rows.iter().filter_map(|row| row.get(wrapped)).flat_map(|cell| cell.lines());
+    let other_columns_width = text_width - widest(sentences.clone());
+    let wrapped_width = other_columns_width + widest(sentences.flat_map(str::split_whitespace));
     if text_width > width.into() && wrapped_width <= width.into() {
         return draw(&rows, Some(width - indent.len() as u16), indent);
     }
     text
+}
+
+/// The column that may have sentences: the last one, or the one before it if the last has ids below its header.
+fn wrapped_column(rows: &[Vec<String>]) -> usize {
+    let last = rows.iter().map(Vec::len).max().unwrap_or_default().saturating_sub(1);
+    let ends_with_ids = rows.len() > 1 && rows[1..].iter().all(|row| row.get(last).is_some_and(|id| is_short_id(id)));
+    last.saturating_sub(usize::from(ends_with_ids))
 }
 
 fn widest<'a>(lines: impl Iterator<Item = &'a str>) -> usize {
@@ -164,7 +172,7 @@ fn visible_width(line: &str) -> usize {
     line.chars().filter(|c| ![HIGHLIGHT_START, HIGHLIGHT_END].contains(c)).count()
 }
 
-/// Draws rows. With a width, the last column is wrapped.
+/// Draws rows. With a width, the [`wrapped_column`] is wrapped.
 fn draw(rows: &[Vec<String>], width: Option<u16>, indent: &str) -> String {
     let mut table = Table::new();
     table.load_style(comfy_table::presets::NOTHING).add_rows(rows);
@@ -172,9 +180,10 @@ fn draw(rows: &[Vec<String>], width: Option<u16>, indent: &str) -> String {
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
     }
     let last = table.column_count().saturating_sub(1);
+    let wrapped = wrapped_column(rows);
     for (n, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, if n < last { 3 } else { 0 }));
-        if n < last {
+        if n != wrapped {
             column.set_constraint(ColumnConstraint::ContentWidth);
         }
     }
@@ -306,6 +315,13 @@ pub(super) fn report_error(error: anyhow::Error) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sentences_before_a_column_of_ids_are_wrapped() {
+        let rows = [["NAME", "REASON", "ID"], ["web", "its health check has failed", "0123456789ab"]];
+        let text = fit(rows.map(|row| row.map(str::to_owned).to_vec()).to_vec(), Some(40), "");
+        assert!(widest(text.lines()) <= 40 && text.contains("0123456789ab"), "{text}");
+    }
 
     #[test]
     fn tables_line_up_and_end_where_the_text_ends() {

@@ -72,11 +72,29 @@ fn tables_show_a_replica_by_its_name_and_host_and_json_by_its_id() {
         assert!(json.contains(&format!("{id}\"")), "{command}: {json}");
     }
 
-    // Each row of `service ps` begins with a word that selects only its backend.
+    // Each row of `service ps` ends with a word that selects only its backend.
     for row in here.ok("service ps web").lines().skip(1) {
-        here.ok(&format!("service update web --weight {}=7", row.split(' ').next().unwrap()));
+        here.ok(&format!("service update web --weight {}=7", row.rsplit(' ').next().unwrap()));
     }
     assert_eq!(here.ok("service ps web").matches(" 7 ").count(), 2);
+}
+
+#[test]
+fn replicas_whose_names_are_too_long_differ_by_their_ids() {
+    need!(root());
+    let fabric = Fabric::new();
+    let [host] = &fabric.cluster::<1>();
+    host.ok("network create shop");
+    host.ok("service create web --network shop");
+
+    // Of Docker's names for such a replica, only the alias of its Compose service is left, and its container's id.
+    let replicas = [["api", "5f0c1d2e3a4b"], ["api", "6a1d2e3f4b5c"]];
+    let replicas = replicas.map(|aliases| attach_namesake(host, aliases, Some("web")));
+
+    for command in ["service ps web", "endpoint ls"] {
+        let table = host.ok(command);
+        assert!(replicas.iter().all(|(_, id)| table.matches(id).count() == 2), "{command}: {table}");
+    }
 }
 
 mod long {
