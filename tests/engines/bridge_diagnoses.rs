@@ -54,6 +54,7 @@ fn diagnoses_on_any_host_say_that_dockers_bridge_bypasses_vxmesh() {
     // Docker's port does not hide that the user may have meant another.
     host.run("vxmesh service create api --network blue --publish 9090:8080");
     expect(&host, "explain --from-outside :8080", 0, "published (left-hand) port of *:9090");
+    expect(&host, "explain --from-outside :9090", 1, "start a container with the label vxmesh.service=api");
 
     a_note_names_the_containers_that_see_ipv6_clients_as_the_gateway(&underlay, &host);
 

@@ -264,6 +264,12 @@ impl Tables {
         }
     }
 
+    /// Where an address is, as an endpoint's rules see it. `None` if the endpoint's network is gone.
+    pub fn place_of(&self, endpoint: &EndpointRecord, ip: IpAddr) -> Option<PeerPlace> {
+        let network = self.network_of(endpoint)?;
+        Some(RecordedNeighborhood { tables: self, network, endpoint }.place(ip, None))
+    }
+
     /// Where a container's connection to a host's published port leads.
     pub fn behind_published(&self, attempt: &Attempt<'_>) -> Option<(&NetworkRecord, SocketAddr)> {
         let egress = self.egress.as_ref().filter(|_| attempt.direction == Direction::Egress)?;

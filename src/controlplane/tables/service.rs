@@ -11,7 +11,7 @@ use vxmesh_datapath::core::named;
 
 pub use self::engine::{EngineServiceState, FormerTarget};
 pub use self::engine::{MAX_NETWORK_ALIASES, SWARM_SERVICE_ID_SUFFIX};
-use super::{Id, Published};
+use super::{Id, Published, SERVICE_LABEL};
 
 /// The default weight of an endpoint in its service.
 pub(crate) const DEFAULT_BACKEND_WEIGHT: u16 = 1;
@@ -264,11 +264,15 @@ impl ServiceRecord {
         self.id.0.ends_with(&SWARM_SERVICE_ID_SUFFIX)
     }
 
-    /// What to do about a service without backends, in the commands of its owner.
-    pub fn remedy_for_no_backend(&self) -> String {
-        match self.is_of_swarm() {
-            true => format!("run `docker service ps {}` on a manager to see its tasks", self.name),
-            false => format!("attach one with --service {}", self.name),
+    /// What to do about a service without backends, in the commands of its owner. `serves_docker` is this host's.
+    pub fn remedy_for_no_backend(&self, serves_docker: bool) -> String {
+        let name = &self.name;
+        if self.is_of_swarm() {
+            format!("run `docker service ps {name}` on a manager to see its tasks")
+        } else if serves_docker {
+            format!("start a container with the label {SERVICE_LABEL}={name}, or attach one with --service {name}")
+        } else {
+            format!("attach one with --service {name}")
         }
     }
 

@@ -1,9 +1,12 @@
 //! Rules as the API, the event log and `status` show them.
 
 use vxmesh_controlplane::node::NodeState;
-use vxmesh_controlplane::tables::{Tables, listed};
+use vxmesh_controlplane::tables::{EndpointRecord, Tables, listed};
 use vxmesh_datapath::core::family::IpFamily;
-use vxmesh_datapath::core::policy::{Rule, RuleId};
+use vxmesh_datapath::core::policy::{
+    ANY_PUBLIC_ADDRESS, Attempt, Peer, PeerPlace, PolicyVerdict, Ports, Rule, RuleId, Target,
+};
+use vxmesh_datapath::wire::frame::protocol::{ICMP, TCP};
 
 use crate::api;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
@@ -23,6 +26,45 @@ pub(in crate::daemon) fn rule_by_id(tables: &Tables, id: RuleId) -> Option<api::
 /// Says of a published port that rules have closed it to a family that its containers lack, and why.
 pub(in crate::daemon) fn closed_to(family: IpFamily) -> String {
     format!("closed to {family} clients, because ingress rules would see them all as the gateway")
+}
+
+/// Explains an attempt that no rule allows although one has its name: such a rule does not cover the address to which
+/// the name resolves. Ends with a target that does. `None` if the attempt is refused for another reason.
+pub(in crate::daemon) fn uncovered_address(
+    tables: &Tables,
+    interface: &EndpointRecord,
+    attempt: &Attempt<'_>,
+) -> Option<String> {
+    let name = attempt.names.first()?;
+    let ip = attempt.peer;
+    let place = tables.place_of(interface, ip)?;
+
+    // `NAME@ADDRESS` does not cover a host either, so this is also for those who have tried that.
+    if matches!(place, PeerPlace::OwnHost | PeerPlace::Host) {
+        let may_resolve = tables.compile_policy(interface)?.judge_query(name).passes();
+        let target = target_on_host(tables, place, attempt);
+        return may_resolve.then(|| {
+            format!("{name} resolves to {ip}, but name-based rules do not cover the cluster's hosts: allow {target}")
+        });
+    }
+
+    let if_public = tables.judge(interface, &Attempt { peer: ANY_PUBLIC_ADDRESS, ..*attempt });
+    if place != PeerPlace::Outside || !matches!(if_public, PolicyVerdict::AllowByName(_)) {
+        return None;
+    }
+    let target = Peer::DomainIn(Box::new(Peer::Domain(name.to_string())), ip.into());
+    Some(format!("{name} resolves to {ip}, but name-based rules do not cover private addresses: allow {target}"))
+}
+
+/// The narrowest target that lets an attempt reach a host of the cluster.
+fn target_on_host(tables: &Tables, place: PeerPlace, attempt: &Attempt<'_>) -> Target {
+    let Attempt { peer, protocol, port, .. } = *attempt;
+    let range = Some((port, port)).filter(|_| protocol != ICMP);
+    let ports = Ports { protocol: Some(protocol).filter(|protocol| *protocol != TCP), range };
+
+    // A program on the container's own host is blocked, unless the rule says `host`.
+    let is_own_program = place == PeerPlace::OwnHost && range.is_some() && tables.behind_published(attempt).is_none();
+    Target { peer: if is_own_program { Peer::Host } else { Peer::Prefix(peer.into()) }, ports }
 }
 
 /// Each host logs each change, with the host that has signed it. A compromised member would not log its own.

@@ -151,6 +151,7 @@ fn each_backend_and_each_host_of_a_published_port_is_called() {
         told
     };
     fails(":80", "clients must connect to the published (left-hand) port of *:8080->80/tcp");
+    fails(":8080/udp", "only TCP is published (*:8080->80/tcp)");
     fails(":8084", "is only open on 127.0.0.1");
     fails("host-a:8083", "closed on host host-a, so clients are refused there: no container on this host is ready");
     let told = outside(":8083");

@@ -178,3 +178,29 @@ fn a_denied_name_stays_closed_at_a_shared_address_whatever_allows_it() {
     let parts = ["--allow any,203.0.113.9:443\n", "the rule \"deny gist.hub.test\" blocks it\n"];
     assert!(parts.iter().all(|part| said.contains(part)) && !said.contains("api"), "{said}");
 }
+
+#[test]
+fn the_advice_for_a_name_that_leads_to_a_host_of_the_cluster_works() {
+    need!(can());
+    let sites = Sites::allowing("login.test", &[]);
+    let proxy = Netns::new("proxy");
+    sites.host.attach("red", &proxy, "--publish 8080:80");
+    let _published = proxy.bind(|| TcpListener::bind("[::]:80"));
+    let _of_host = sites.host.ns.bind(|| TcpListener::bind("[::]:8000"));
+
+    for (ip, port, target) in [
+        (HOST, 8080, format!("{HOST}:8080")),
+        (HOST_V6, 8080, format!("[{HOST_V6}]:8080")),
+        (HOST, 8000, "host:self:8000".to_owned()),
+    ] {
+        sites.resolve("login.test", ip);
+        let advice = format!("name-based rules do not cover the cluster's hosts: allow {target}");
+        expect_said(&sites, &format!("policy check box login.test:{port}"), &advice);
+        // At a program of the host, `explain` stops before it comes to the rules.
+        let explained = if port == 8000 { "allow host:8000" } else { &advice };
+        expect_said(&sites, &format!("explain box login.test:{port}"), explained);
+
+        sites.host.ok(&format!("policy allow box {target}"));
+        wait_until(&format!("{target} is allowed"), || sites.connect(ip, port).is_ok());
+    }
+}

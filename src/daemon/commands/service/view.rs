@@ -255,7 +255,7 @@ fn why_unusable(state: &DaemonState, service: &ServiceRecord) -> String {
         return format!("service {name} has no ready backend");
     }
 
-    format!("service {name} has no reachable backend: {}", service.remedy_for_no_backend())
+    format!("service {name} has no reachable backend: {}", service.remedy_for_no_backend(state.node.serves_docker))
 }
 
 /// Why a backend takes no new flows, if it takes none.

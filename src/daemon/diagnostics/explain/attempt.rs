@@ -244,7 +244,7 @@ impl AttemptPlanner<'_> {
 
         let mut candidates = backends::of_service(self.control, self.state, service);
         candidates.retain(|backend| backend.network == network);
-        backends::report(steps, (service, network), &candidates)?;
+        backends::report(steps, &self.state.node, (service, network), &candidates)?;
 
         // Containers from before the network's second family have no address of it.
         let takes_any_family = vip.ip().is_unspecified();

@@ -20,6 +20,7 @@ pub(super) fn of_service(control: &Control, state: &DaemonState, service: &Servi
 /// Reports how many backends take connections. Fails if none does.
 pub(super) fn report(
     steps: &mut StepLog,
+    node: &NodeState,
     (record, network): (&ServiceRecord, &str),
     backends: &[api::Backend],
 ) -> Result<(), StepFailed> {
@@ -37,7 +38,10 @@ pub(super) fn report(
             "service {service} has no ready backend ({name}: {reason}): `vxmesh service ps {service}` lists all \
              backends"
         ),
-        None => format!("service {service} has no backend on network {network}: {}", record.remedy_for_no_backend()),
+        None => {
+            let remedy = record.remedy_for_no_backend(node.serves_docker);
+            format!("service {service} has no backend on network {network}: {remedy}")
+        }
     };
     Err(steps.fail(StepKind::Backend, found, problem))
 }

@@ -98,7 +98,7 @@ impl Control {
                 && let Some(mut steps) = trace.find_ports_of_docker(hosts, named_address).await
             {
                 // Docker's port may be an unrelated one, and the user may have meant a port of vxmesh.
-                if let Some(hint) = publishers::hint_at_similar_ports(&self.lock().node.tables, port) {
+                if let Some(hint) = publishers::hint_at_similar_ports(&self.lock().node.tables, port, protocol) {
                     steps.untried(StepKind::Route, format!("for vxmesh, {hint}"));
                 }
                 return Ok(steps.into_explanation_of_hosts());

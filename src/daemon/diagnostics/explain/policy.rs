@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use vxmesh_controlplane::tables::Tables;
+use vxmesh_controlplane::tables::{EndpointRecord, Tables};
 use vxmesh_datapath::core::policy::{Attempt, Direction, PolicyVerdict, RefusalCause};
 use vxmesh_datapath::core::stats::drops::DropReason;
 use vxmesh_datapath::wire::protocol::Protocol;
@@ -14,6 +14,7 @@ use super::source::TraceSource;
 use super::steps::{StepKind, StepLog};
 use super::survey::{CallPath, ObservedCall, Survey};
 use crate::api::StepResult;
+use crate::daemon::shared::policy_view::uncovered_address;
 use crate::host::inspect::probe::ProbeOutcome;
 
 /// Another host's rules are compiled for each verdict, under the state's lock.
@@ -26,13 +27,21 @@ pub(super) fn at_sender(
     (to, protocol): (SocketAddr, Protocol),
     name: Option<&str>,
 ) -> PolicyVerdict {
-    let on_link = source.interface_in_subnet_of(to.ip());
+    let names = names_in_rules(name);
+    let attempt = Attempt { names: &names, ..attempt(Direction::Egress, to.ip(), to.port(), protocol) };
+    tables.judge(sending_interface(source, to.ip()), &attempt)
+}
+
+fn sending_interface(source: &TraceSource, to: IpAddr) -> &EndpointRecord {
+    let on_link = source.interface_in_subnet_of(to);
     let by_default = source.interfaces.iter().find(|(endpoint, _)| endpoint.default_route);
     let (endpoint, _) = on_link.or(by_default).unwrap_or(&source.interfaces[0]);
+    endpoint
+}
 
-    // Rules have names in lower case, and without the root's dot.
-    let names = Vec::from_iter(name.map(|name| Arc::<str>::from(name.trim_end_matches('.').to_ascii_lowercase())));
-    tables.judge(endpoint, &Attempt { names: &names, ..attempt(Direction::Egress, to.ip(), to.port(), protocol) })
+/// Rules have names in lower case, and without the root's dot.
+fn names_in_rules(name: Option<&str>) -> Vec<Arc<str>> {
+    Vec::from_iter(name.map(|name| name.trim_end_matches('.').to_ascii_lowercase().into()))
 }
 
 fn attempt(direction: Direction, peer: IpAddr, port: u16, protocol: Protocol) -> Attempt<'static> {
@@ -98,8 +107,16 @@ impl PolicyJudge<'_> {
 
         let connection = format!("{} -> {}", source.name, self.describe_destination(call));
         let here = steps.here.clone();
-        let ruling = Ruling { connection, by: &source.name, host: &here, direction: Direction::Egress };
+        let uncovered = self.uncovered_address(source, to);
+        let ruling = Ruling { connection, by: &source.name, host: &here, direction: Direction::Egress, uncovered };
         self.report(steps, &ruling, verdict)
+    }
+
+    /// Why a rule for the destination's name does not allow the address `to`.
+    fn uncovered_address(&self, source: &TraceSource, to: SocketAddr) -> Option<String> {
+        let names = names_in_rules(self.name);
+        let attempt = Attempt { names: &names, ..attempt(Direction::Egress, to.ip(), to.port(), self.survey.protocol) };
+        uncovered_address(self.tables, sending_interface(source, to.ip()), &attempt)
     }
 
     /// The address of `call`, with the name that the user has given, or else that of the only container behind it.
@@ -164,7 +181,8 @@ impl PolicyJudge<'_> {
             None => format!("host {} ({client})", steps.here),
         };
         let connection = format!("{from} -> {} ({})", target.name, target.at);
-        let ruling = Ruling { connection, by: &target.name, host: &target.host, direction: Direction::Ingress };
+        let ruling =
+            Ruling { connection, by: &target.name, host: &target.host, direction: Direction::Ingress, uncovered: None };
         self.report(steps, &ruling, verdict)
     }
 
@@ -183,7 +201,7 @@ impl PolicyJudge<'_> {
 
     /// Adds the row of a verdict, unless no rule has a part in it. Returns whether it is a refusal.
     fn report(&self, steps: &mut StepLog, ruling: &Ruling<'_>, verdict: PolicyVerdict) -> bool {
-        let Ruling { connection, by, host, direction } = ruling;
+        let Ruling { connection, by, host, direction, uncovered } = ruling;
         let rule =
             verdict.rule().map(|id| format!("rule {id} ({})", self.tables.describe_rule(id).unwrap_or_default()));
         let why = match (verdict.refusal(), rule) {
@@ -203,7 +221,12 @@ impl PolicyJudge<'_> {
         let found = format!("{connection} {outcome}{why}");
 
         let is_refused = !verdict.passes();
-        let problem = if is_refused { Some(format!("{found}; `vxmesh policy ls {by}` shows the rules")) } else { None };
+        let problem = is_refused.then(|| match uncovered {
+            Some(cause) if verdict.refusal() == Some(RefusalCause::NotAllowed) => {
+                format!("{connection} {outcome}: {cause}")
+            }
+            _ => format!("{found}; `vxmesh policy ls {by}` shows the rules"),
+        });
         steps.add(StepKind::Policy, host, result, found, problem);
         is_refused
     }
@@ -219,4 +242,6 @@ struct Ruling<'a> {
     by: &'a str,
     host: &'a str,
     direction: Direction,
+    /// Why a rule for the destination's name does not help.
+    uncovered: Option<String>,
 }

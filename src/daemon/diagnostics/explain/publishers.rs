@@ -48,7 +48,7 @@ pub(super) fn find(
         let of_service = backends::of_service(control, &state, service);
         let networks = listed(service.networks.iter().filter_map(|id| Some(&tables.get_network(id)?.name)));
         // This fails if no backend is ready as seen from here. Go on all the same: another host may reach one.
-        let _ = backends::report(steps, (service, &networks), &of_service);
+        let _ = backends::report(steps, &state.node, (service, &networks), &of_service);
         // Without session affinity, repeated connections of one client go to different backends.
         behind_port.spreads_one_client |= service.affinity.is_none();
         behind_port.of_services.push((of_service, published.target));
@@ -92,7 +92,7 @@ fn report_unpublished(steps: &mut StepLog, tables: &Tables, port: u16, protocol:
         }
     }
 
-    let remedy = if let Some(hint) = hint_at_similar_ports(tables, port) {
+    let remedy = if let Some(hint) = hint_at_similar_ports(tables, port, protocol) {
         hint
     } else if tables.services().any(ServiceRecord::is_of_swarm) {
         "publish it with `docker service update --publish-add` in the vxmesh Docker context".to_owned()
@@ -107,12 +107,18 @@ fn report_unpublished(steps: &mut StepLog, tables: &Tables, port: u16, protocol:
 }
 
 /// People give the container's port, or forget /udp.
-pub(super) fn hint_at_similar_ports(tables: &Tables, port: u16) -> Option<String> {
+pub(super) fn hint_at_similar_ports(tables: &Tables, port: u16, protocol: Protocol) -> Option<String> {
     let of_services = tables.services().flat_map(|service| &service.published);
     let of_endpoints = tables.endpoints().flat_map(|endpoint| &endpoint.published);
-    let alike = of_services.chain(of_endpoints).filter(|other| other.published == Some(port) || other.target == port);
-    let alike = PortRange::join(alike.cloned());
+    let all = of_services.chain(of_endpoints);
+    let alike = Vec::from_iter(all.filter(|other| other.published == Some(port) || other.target == port));
 
+    if let Some(other) = alike.iter().find(|other| other.published == Some(port) && other.protocol != protocol) {
+        let only = other.protocol.to_string().to_uppercase();
+        return Some(format!("only {only} is published ({other}), so use {only}, or publish {port}/{protocol} too"));
+    }
+
+    let alike = PortRange::join(alike.into_iter().cloned());
     let ports = listed(alike.iter().map(ToString::to_string));
     (!alike.is_empty()).then(|| format!("clients must connect to the published (left-hand) port of {ports}"))
 }

@@ -6,30 +6,11 @@ use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Tables};
 use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::hidden::is_candidate;
 use vxmesh_datapath::core::plan::EgressDenyList;
-use vxmesh_datapath::core::policy::{ANY_PUBLIC_ADDRESS, Attempt, PolicyVerdict};
+use vxmesh_datapath::core::policy::Attempt;
 
 use super::paths::{NO_PORT, source_for};
 use crate::daemon::shared::policy_view::closed_to;
 use crate::daemon::shared::state::DaemonState;
-
-/// Explains a refused attempt that a rule for `name` would allow if the address were public.
-pub(super) fn private_address_obstacle(
-    tables: &Tables,
-    interface: &EndpointRecord,
-    attempt: &Attempt<'_>,
-    name: &str,
-) -> Option<String> {
-    let if_public = tables.judge(interface, &Attempt { peer: ANY_PUBLIC_ADDRESS, ..*attempt });
-    if !matches!(if_public, PolicyVerdict::AllowByName(_)) {
-        return None;
-    }
-
-    let ip = attempt.peer;
-    Some(format!(
-        "{name} resolves to {ip}, but name-based rules do not allow private addresses or the cluster's hosts: allow \
-         {name}@{ip}, or allow the host's address"
-    ))
-}
 
 /// Explains why a client outside is refused although the rules allow its address: the container lacks its family.
 pub(super) fn closed_family_obstacle(

@@ -9,9 +9,10 @@ use vxmesh_controlplane::tables::{EndpointRecord, Tables};
 use vxmesh_datapath::core::policy::{Action, Attempt, Direction, Peer, PolicyVerdict, Ports, RefusalCause};
 use vxmesh_datapath::wire::frame::protocol::{ICMP, TCP};
 
-use super::obstacles::{closed_family_obstacle, egress_obstacle, private_address_obstacle};
+use super::obstacles::{closed_family_obstacle, egress_obstacle};
 use super::paths::{CheckedPath, NO_PORT, PathGroup, PeerPaths, endpoints_at};
 use crate::api;
+use crate::daemon::shared::policy_view::uncovered_address;
 use crate::daemon::shared::state::DaemonState;
 use crate::host::error::Error;
 
@@ -185,8 +186,8 @@ fn own_ruling<'a>(state: &DaemonState, interface: &'a EndpointRecord, attempt: &
         egress_obstacle(state, interface, attempt)
     } else if verdict.passes() && is_outside_client {
         closed_family_obstacle(tables, interface, attempt)
-    } else if is_not_allowed && let Some(domain) = attempt.names.first() {
-        private_address_obstacle(tables, interface, attempt, domain)
+    } else if is_not_allowed {
+        uncovered_address(tables, interface, attempt)
     } else {
         None
     };
