@@ -4,7 +4,7 @@ use support::engines::{self, Docker, Host, Underlay};
 use support::wait_until;
 
 use crate::neighbours::runs;
-use crate::swarm::eventually;
+use crate::swarm::{Swarm, eventually};
 
 const CROWD_SIZE: usize = 150;
 
@@ -79,4 +79,41 @@ fn a_bridge_that_hides_the_clusters_network_is_reported_until_its_containers_hav
     a.run(traefik);
     eventually(a, "docker exec traefik get wiki | grep .");
     wait_until("the problem is over", || !a.has_problem("network_shadowed", &[]));
+}
+
+#[test]
+#[ignore = "tests/long runs it"]
+fn the_publish_label_on_a_container_is_reported_until_a_service_opens_its_port() {
+    need!(engines::can_run());
+    let swarm = &Swarm::start();
+    let host = &swarm.a;
+    let task = "image: busybox, command: web, stop_signal: KILL";
+    let here = "placement: {constraints: [node.role == manager]}";
+    let both = "labels: {vxmesh.publish: '8081:80, 127.0.0.1:9091:90'}";
+    let stack = format!(
+        "
+version: '3.8'
+services:
+  both: {{{task}, {both}, deploy: {{{here}, {both}}}}}
+  wrong: {{{task}, labels: {{vxmesh.publish: '8082:80'}}, deploy: {{{here}}}}}
+networks:
+  default: {{driver: 'vxmesh:swarm'}}
+"
+    );
+    std::fs::write(host.file("/run/stack.yml"), stack).unwrap();
+    host.run("docker --context default stack deploy --resolve-image never --compose-file /run/stack.yml shop");
+    swarm.serves(8081, 1);
+    host.run("vxmesh network create plain");
+    eventually(host, "docker network inspect plain");
+    host.run("docker run -d --name wiki --network plain -l vxmesh.publish=8083:80 -l vxmesh.service=docs busybox web");
+
+    host.wait_problem("label_not_in_force", &["shop_wrong.1.", "`deploy.labels`"]);
+    host.wait_problem("label_not_in_force", &["container wiki ", "SERVICE --network plain --publish 8083:80`"]);
+    assert!(!host.has_problem("label_not_in_force", &["shop_both"]));
+
+    host.run("docker --context default service update --detach --label-add vxmesh.publish=8082:80 shop_wrong");
+    host.run("vxmesh service create docs --network plain --publish 8083:80");
+    swarm.serves(8082, 1);
+    swarm.serves(8083, 1);
+    wait_until("the problems are over", || !host.has_problem("label_not_in_force", &[]));
 }
