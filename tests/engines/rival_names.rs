@@ -155,7 +155,7 @@ fn a_link_comes_first_also_under_an_allowlist_and_after_a_restart() {
     assert!(first.ends_with(STORE), "{first}");
 
     let expect_links = || {
-        for (question, expected) in [("db", STORE), ("+tcp app", WIKI_APP), ("far", RIVAL), ("db AAAA", "")] {
+        for (question, expected) in [("db", STORE), ("+tcp app", WIKI_APP), ("far", ""), ("db AAAA", "")] {
             assert_eq!(host.run(&dig(host, question)), expected, "{question}");
         }
     };

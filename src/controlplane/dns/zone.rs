@@ -204,12 +204,6 @@ impl DnsZone {
         self.find(name).is_some()
     }
 
-    /// The addresses that a client gets for `name`, which is in lower case.
-    pub fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
-        let found = self.find(name).filter(|_| self.role != ZoneRole::Ingress);
-        found.into_iter().flat_map(FoundName::addresses).collect()
-    }
-
     /// Whether `name`, which is in lower case, is the name or an alias of the service called `service`.
     pub fn is_name_of_service(&self, name: &str, service: &str) -> bool {
         let Some(named) = self.names.get(name) else { return false };

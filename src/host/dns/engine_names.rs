@@ -175,6 +175,9 @@ impl EngineNames {
 
     /// If `query` asks for the alias of one of the container's links, alone or as `alias.network`, returns the
     /// addresses of its target. `None` also if that is gone: the name then means what it would without the link.
+    ///
+    /// The target is always a container of this host, as in Docker. In the cluster, its name may also be that of
+    /// another host's replica, or another project's alias.
     pub(super) fn resolve_link(&self, sandbox: NamespaceId, query: &[u8]) -> Option<Vec<IpAddr>> {
         let described = self.described.borrow();
         let sandboxes = self.sandboxes.load();
@@ -187,19 +190,11 @@ impl EngineNames {
         let name = name_in_address_query(query)?;
         for network in &client.networks {
             let Some((alias, target)) = network.link_called(&name) else { continue };
-            let local = described.container_called(target, network);
-            // Compose links a service's name to its backend. Clients must still get the virtual IP.
-            if local.is_some_and(|(container, _)| is_backend_behind(container, alias, &ours)) {
-                continue;
-            }
+            let Some((container, joined)) = described.container_called(target, network) else { continue };
 
-            // On a network of ours, the target may be on another host.
-            let addresses = match ours.iter().find(|our| our.endpoint == network.endpoint) {
-                Some(our) => our.zone.addresses_of(target),
-                None => local.map(|(_, joined)| joined.addresses.clone()).unwrap_or_default(),
-            };
-            if !addresses.is_empty() {
-                return Some(addresses);
+            // Compose links a service's name to its backend. Clients must still get the virtual IP.
+            if !joined.addresses.is_empty() && !is_backend_behind(container, alias, &ours) {
+                return Some(joined.addresses.clone());
             }
         }
         None
@@ -406,9 +401,9 @@ mod tests {
     use super::*;
 
     const FRONT: NamespaceId = NamespaceId { dev: 1, ino: 1 };
-    /// The address of each container on Docker's own networks, and of each on ours.
-    const BRIDGE_ADDRESS: &str = "172.18.0.2";
-    const OUR_ADDRESS: &str = "10.1.0.2";
+    /// The address of each container of this host, and of each that only the cluster knows.
+    const LOCAL_ADDRESS: &str = "172.18.0.2";
+    const REMOTE_ADDRESS: &str = "10.1.0.2";
 
     /// The id of a container's endpoint on a network.
     fn endpoint(container: &str, network: &str) -> Id {
@@ -425,7 +420,7 @@ mod tests {
             name: network.to_string(),
             endpoint: endpoint(name, network),
             dns_names: dns_names.iter().map(ToString::to_string).collect(),
-            addresses: vec![BRIDGE_ADDRESS.parse().unwrap()],
+            addresses: vec![LOCAL_ADDRESS.parse().unwrap()],
             links: BTreeMap::new(),
         };
         let networks = networks.iter().map(joined).collect();
@@ -434,7 +429,7 @@ mod tests {
 
     /// The front's endpoint on a network with the containers `app` and `wiki`, and the service `web` or `www`.
     fn front_on(network: &str) -> EndpointZone {
-        let addresses = [OUR_ADDRESS.parse().unwrap()];
+        let addresses = [REMOTE_ADDRESS.parse().unwrap()];
         let endpoints = ["app", "wiki"].map(|name| ZoneEndpoint { name, aliases: &[], addresses: &addresses });
         let service = ZoneService {
             name: "web",
@@ -553,21 +548,27 @@ mod tests {
 
     #[test]
     fn a_link_comes_before_all_networks_until_its_target_is_gone() {
-        let names = front_with_links(&[("app", "cloud-app"), ("docs", "wiki"), ("wiki", "removed")]);
-        for (name, expected) in [
-            ("App", Some(BRIDGE_ADDRESS)),
-            ("app.cloud", Some(BRIDGE_ADDRESS)),
-            ("app.proxy", None),
-            ("docs", Some(OUR_ADDRESS)),
-            ("docs.proxy", Some(OUR_ADDRESS)),
-            ("wiki", None),
-        ] {
+        let names = front_with_links(&[("app", "cloud-app"), ("wiki", "removed")]);
+        for (name, expected) in
+            [("App", Some(LOCAL_ADDRESS)), ("app.cloud", Some(LOCAL_ADDRESS)), ("app.proxy", None), ("wiki", None)]
+        {
             let expected = expected.map(|address| vec![address.parse().unwrap()]);
             assert_eq!(names.resolve_link(FRONT, &query(name)), expected, "{name}");
         }
 
         names.forget("cloud-app");
         assert_eq!(names.resolve_link(FRONT, &query("app")), None);
+    }
+
+    #[test]
+    fn a_link_never_leads_to_a_namesake_on_another_host() {
+        let names = front_with_links(&[("docs", "wiki")]);
+        assert_eq!(names.resolve_link(FRONT, &query("docs")), None);
+
+        names.describe(container("wiki", &["proxy"], &[]));
+        for name in ["docs", "docs.proxy"] {
+            assert_eq!(names.resolve_link(FRONT, &query(name)), Some(vec![LOCAL_ADDRESS.parse().unwrap()]), "{name}");
+        }
     }
 
     #[test]
