@@ -70,6 +70,10 @@ fn one(entry: &str) -> Option<Published> {
         Some((address, published)) => (Some(Bind::from_mapping(address)?), published),
         None => (None, outside),
     };
+    // As the name of an interface that no host has, it would leave the port closed in silence.
+    if matches!(&bind, Some(Bind::Interface(name)) if name.eq_ignore_ascii_case("localhost")) {
+        return None;
+    }
 
     let port = Published::new(Some(port_number(published)?), port_number(target)?, Protocol::named(protocol)?);
     Some(Published { bind, ..port })
@@ -109,7 +113,7 @@ mod tests {
 
     #[test]
     fn other_text_has_no_ports() {
-        for text in ["", "80", "0:80", "80:0", "80:65536", "80:80/icmp", "80:80,", "a:b"] {
+        for text in ["", "80", "0:80", "80:0", "80:65536", "80:80/icmp", "80:80,", "a:b", "localhost:80:80"] {
             assert_eq!(published(text), None, "{text:?}");
         }
     }
