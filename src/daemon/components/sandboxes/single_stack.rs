@@ -56,6 +56,8 @@ impl OpenTargets {
             Some(Bind::Address(ip)) if ip.is_ipv4() != to.is_ipv4() => false,
             // Another host may have the address. Its clients enter by the network with the default route.
             Some(Bind::Address(ip)) if !ip.is_unspecified() && !ip.is_loopback() && endpoint.default_route => true,
+            // A host that has switched a family off still opens sockets in it, but they get no clients.
+            _ if self.plan.host_addresses().all(|own| own.is_ipv4() != to.is_ipv4()) => false,
             _ => targets.contains(&(vni, SocketAddr::new(to, port.target), port.protocol == Protocol::Udp)),
         }
     }
