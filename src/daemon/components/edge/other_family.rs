@@ -30,7 +30,7 @@ pub(super) struct OtherFamilyPorts {
 impl OtherFamilyPorts {
     /// `reachable` are the addresses at which other machines can call this host.
     pub(super) fn find<'a>(
-        port_states: impl Iterator<Item = &'a PublishedPortState>,
+        port_states: impl Iterator<Item = &'a PublishedPortState> + Clone,
         reachable: &[IpAddr],
     ) -> OtherFamilyPorts {
         // A socket for all addresses has no clients on a host without an address of its family.
@@ -45,18 +45,24 @@ impl OtherFamilyPorts {
             ip => is_public(ip),
         };
 
+        // An owner may publish one number twice, at an address of each family.
+        let number = |state: &PublishedPortState| (state.owner, state.port.protocol, state.port.published);
+        let mut open_numbers = BTreeSet::new();
         let mut ports = OtherFamilyPorts::default();
-        for state in port_states {
-            let mut is_open = false;
+        for state in port_states.clone() {
             for (socket, target) in state.bindings.iter().flatten() {
-                is_open |= has_clients(socket);
+                if has_clients(socket) {
+                    open_numbers.insert(number(state));
+                }
                 if socket.family() != IpFamily::of(target.to.ip()) && has_public_clients(socket) {
                     ports.hiding_clients.entry(socket.family()).or_default().insert(state.owner);
                 }
             }
+        }
 
+        for state in port_states {
             let Some(closed) = state.closed_by_rules.iter().find(|socket| has_clients(socket)) else { continue };
-            if is_open {
+            if open_numbers.contains(&number(state)) {
                 ports.half_closed.entry(closed.family()).or_default().insert(state.owner);
             } else {
                 ports.closed.entry((closed.family(), state.owner)).or_default().push(state.port.clone());

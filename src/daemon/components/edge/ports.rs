@@ -33,6 +33,9 @@ const PUBLISHED_SOCKET_BATCH: usize = 256;
 /// For so many ports that cannot be bound, the process that holds the port is named. The search takes time.
 const MAX_PORT_HOLDER_LOOKUPS: usize = 8;
 
+/// How engines of containers and VMs name their bridges.
+const ENGINE_BRIDGE_PREFIXES: [&str; 8] = ["docker", "podman", "cni", "nerdctl", "lxcbr", "lxdbr", "incusbr", "virbr"];
+
 /// How long a UDP port stays open while its containers are out of reach. The balancer keeps their flows for as long.
 const UDP_LINGER: Duration = Duration::from_secs(30);
 
@@ -50,8 +53,6 @@ pub(super) struct OwnAddresses {
     pub(super) all: Vec<InterfaceAddress>,
     /// Those of interfaces that are up.
     pub(super) up: Vec<HostAddress>,
-    /// The names of the interfaces that are Linux bridges.
-    pub(super) bridges: BTreeSet<String>,
     /// The anycast addresses of its subnets, at which a host that forwards IPv6 answers too. No port is bound to them.
     pub(super) anycast: BTreeSet<IpAddr>,
     /// Whether `vxmesh0` is as it was made.
@@ -61,19 +62,26 @@ pub(super) struct OwnAddresses {
 }
 
 impl OwnAddresses {
-    /// Those at which other machines can call this host. A bridge with a private address is taken for that of a
-    /// container engine, unless it is the `underlay` interface.
+    /// Those at which other machines can call this host. A private address on the bridge of a container engine is
+    /// none, unless that is the `underlay` interface.
     pub(super) fn reachable(&self, underlay: &str) -> Vec<IpAddr> {
         let mut reachable = Vec::new();
         for (interface, ip) in &self.all {
             let is_local = ip.is_loopback() || is_link_local(*ip) || interface == HOST_TAP_NAME;
-            let is_of_engine = self.bridges.contains(interface) && interface != underlay && !is_public(*ip);
+            let is_of_engine = is_engine_bridge(interface) && interface != underlay && !is_public(*ip);
             if !is_local && !is_of_engine {
                 reachable.push(*ip);
             }
         }
         reachable
     }
+}
+
+/// Whether an engine has named an interface. Other bridges, such as `vmbr0` or `br-lan`, often carry a host's LAN.
+fn is_engine_bridge(name: &str) -> bool {
+    let is_docker_network_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    ENGINE_BRIDGE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || name.strip_prefix("br-").is_some_and(is_docker_network_id)
 }
 
 /// Published ports that are closed on this host, by service or endpoint.
@@ -390,10 +398,9 @@ pub(super) fn own_addresses(shared: &DaemonShared) -> Result<OwnAddresses, Error
         let addresses = netlink.addresses()?;
 
         let is_host_tap_intact = host_tap::is_intact(&links, &addresses);
-        let bridges = links.iter().filter(|link| link.bridge).map(|link| link.name.clone()).into_set();
         let links = links.into_iter().map(|link| (link.index, link)).into_map();
         let anycast = BTreeSet::new();
-        let mut own = OwnAddresses { all: Vec::new(), up: Vec::new(), bridges, anycast, is_host_tap_intact, changes };
+        let mut own = OwnAddresses { all: Vec::new(), up: Vec::new(), anycast, is_host_tap_intact, changes };
         for address in addresses {
             let ip = address.net.addr();
             let link = links.get(&address.index);
@@ -506,6 +513,14 @@ pub(super) fn closed(
 mod tests {
     use super::*;
     use vxmesh_controlplane::tables::PublishMode;
+
+    #[test]
+    fn a_bridge_for_the_lan_is_not_an_engines() {
+        assert!(
+            ["docker0", "docker_gwbridge", "br-3f9c1a7be204", "podman1", "virbr0"].into_iter().all(is_engine_bridge)
+        );
+        assert!(!["vmbr0", "br0", "br-lan", "eth0"].into_iter().any(is_engine_bridge));
+    }
 
     #[test]
     fn a_udp_port_that_lingers_is_not_listed_as_closed() {
