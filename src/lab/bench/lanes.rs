@@ -86,6 +86,8 @@ pub enum BenchLaneKind {
     Baseline,
     /// As [`BenchLaneKind::Vxmesh`], with the CPU weight that the unit gives the daemons.
     VxmeshWeighted,
+    /// The same on an encrypted network.
+    VxmeshWeightedEncrypted,
 }
 
 impl fmt::Display for BenchLaneKind {
@@ -126,6 +128,7 @@ impl fmt::Display for BenchLaneKind {
             BenchLaneKind::Nebula => "Nebula",
             BenchLaneKind::Baseline => "baseline",
             BenchLaneKind::VxmeshWeighted => "vxmesh, with systemd CPUWeight",
+            BenchLaneKind::VxmeshWeightedEncrypted => "vxmesh, encrypted, with systemd CPUWeight",
         })
     }
 }

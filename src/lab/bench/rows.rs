@@ -8,7 +8,7 @@ use super::lanes::BenchLaneKind::{
     self, Bridge, Dnat, Gotatun, Haproxy, HaproxySplicing, Masquerade, Nebula, OneWorker, OneWorkerAes, Slirp4netns,
     TwoWorkers, TwoWorkersAes, Veth, Vxlan, Vxmesh, VxmeshAes, VxmeshChacha, VxmeshCrowded, VxmeshCutOff,
     VxmeshEncrypted, VxmeshIdle, VxmeshLocal, VxmeshOut, VxmeshPlain, VxmeshPublished, VxmeshPublishedAfar,
-    VxmeshRelayed, VxmeshRun, VxmeshShared, VxmeshVip, VxmeshWeighted, Wireguard, WireguardGo,
+    VxmeshRelayed, VxmeshRun, VxmeshShared, VxmeshVip, VxmeshWeighted, VxmeshWeightedEncrypted, Wireguard, WireguardGo,
 };
 use super::lanes::UnderlayOffload::{self, Line20, Line100, Segmenting, Whole};
 use super::load::connect::ConnectionPayload;
@@ -129,8 +129,8 @@ const WORKER_LANES: &[BenchLaneKind] = &[OneWorker, TwoWorkers, OneWorkerAes, Tw
 const WORKER_AND_KERNEL_LANES: &[BenchLaneKind] = &[OneWorker, TwoWorkers, OneWorkerAes, TwoWorkersAes, Vxlan];
 const LOCAL_LANES: &[BenchLaneKind] = &[Bridge, VxmeshLocal];
 const AES_LANES: &[BenchLaneKind] = &[Vxmesh, VxmeshAes];
-const VPN_LANES: &[BenchLaneKind] = &[Vxlan, VxmeshEncrypted, Wireguard, WireguardGo, Gotatun, Nebula];
-const USERSPACE_VPN_LANES: &[BenchLaneKind] = &[VxmeshEncrypted, WireguardGo, Gotatun, Nebula];
+const VPN_LANES: &[BenchLaneKind] = &[Vxlan, VxmeshEncrypted, Wireguard, WireguardGo, Gotatun, Nebula, Vxmesh];
+const USERSPACE_VPN_LANES: &[BenchLaneKind] = &[VxmeshEncrypted, WireguardGo, Gotatun, Nebula, Vxmesh];
 const VIP_LANES: &[BenchLaneKind] = &[Vxmesh, VxmeshVip];
 const CHACHA_LANES: &[BenchLaneKind] = &[Vxmesh, VxmeshChacha];
 const EGRESS_LANES: &[BenchLaneKind] = &[Masquerade, VxmeshOut];
@@ -188,6 +188,11 @@ impl BenchRow {
 
     const fn busy_host(id: &'static str, title: &'static str, load: BusyLoad) -> BenchRow {
         BenchRow::new(id, title, BenchLoad::BusyHost(load)).on(&[Vxlan, VxmeshWeighted])
+    }
+
+    /// The daemons have the unit's CPU weight, and no packet on the underlay exceeds the MTU.
+    const fn as_installed(id: &'static str, title: &'static str, load: BenchLoad) -> BenchRow {
+        BenchRow::new(id, title, load).on(&[Vxlan, VxmeshWeighted]).segmenting()
     }
 
     const fn on(mut self, kinds: &'static [BenchLaneKind]) -> BenchRow {
@@ -306,6 +311,14 @@ pub static BENCH_ROWS: &[BenchRow] = &[
         LineLoad::EightStreams,
     )
     .at_least(40.0, 50.0),
+    BenchRow::as_installed("installed-stream", "TCP, 1 stream, as installed", ONE_STREAM).on(&[
+        Vxlan,
+        VxmeshWeighted,
+        VxmeshWeightedEncrypted,
+        WireguardGo,
+    ]),
+    BenchRow::as_installed("installed-datagrams", "UDP, 64 bytes, one flow, as installed", SMALL_DATAGRAMS),
+    BenchRow::as_installed("installed-requests", "request/response, TCP, 1 byte, as installed", BenchLoad::EchoTcp),
     BenchRow::busy_host("busy-ping", "ping under CPU load; lower is better", BusyLoad::Ping).at_most(1.0, 0.3),
     BenchRow::busy_host("busy-tcp-1", "TCP, 1 stream, under CPU load", BusyLoad::Stream).ratio(0.7, 1.0),
     BenchRow::busy_host("busy-requests", "request/response, TCP, under CPU load", BusyLoad::Requests).ratio(0.25, 0.5),

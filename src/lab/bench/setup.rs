@@ -42,6 +42,9 @@ pub(super) fn build(kind: BenchLaneKind, wire: UnderlayOffload, guard: &LabGuard
 
         // Encrypted networks.
         BenchLaneKind::VxmeshEncrypted => mesh::two_hosts(underlay(wire)?, &[], Encrypted, guard),
+        BenchLaneKind::VxmeshWeightedEncrypted => {
+            busy_host::with_highest_weight(mesh::two_hosts(underlay(wire)?, &[], Encrypted, guard)?)
+        }
         BenchLaneKind::VxmeshAes => mesh::two_hosts(underlay(wire)?, &["--cipher", "aes-256-gcm"], Encrypted, guard),
         BenchLaneKind::VxmeshChacha => {
             mesh::two_hosts(underlay(wire)?, &["--cipher", "chacha20-poly1305"], Encrypted, guard)
