@@ -5,6 +5,7 @@ use serde::de::DeserializeOwned;
 use vxmesh_controlplane::tables::shown_name::stands_for;
 
 use crate::api::conditions::FlowConditions;
+use crate::api::container_list::ContainerAnswer;
 use crate::api::probe::{ContainerState, HostPort, TapSightings};
 use crate::api::{
     Calls, CaptureBatch, ClusterHost, ClusterStatus, Destination, DnsQuery, ExplainIngress, Explanation, FlowReport,
@@ -42,6 +43,15 @@ pub fn run(input: &[u8]) {
     read::<CaptureBatch>(input);
     read::<UnderlayAnswer>(input);
     problems(&String::from_utf8_lossy(input));
+    containers(&String::from_utf8_lossy(input));
+}
+
+/// Takes `json` for a host's containers. No id that is kept can change the path of a reader's request.
+fn containers(json: &str) {
+    let Ok(ContainerAnswer::Listed(list)) = ContainerAnswer::read(json) else { return };
+    for id in list.containers.iter().map(|container| &container.details.id) {
+        assert!(!id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric()));
+    }
 }
 
 /// Takes `json` for the problems of two hosts. What is kept of it fits the limits, and each problem names both once.

@@ -100,6 +100,7 @@ mod capture;
 mod cluster;
 mod cluster_status;
 pub(crate) mod conditions;
+pub(crate) mod container_list;
 mod encrypted;
 mod error;
 mod explain;

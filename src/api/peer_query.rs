@@ -8,6 +8,7 @@ use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::capture::{CaptureOptions, CaptureRequest};
+use super::container_list::ContainerQuery;
 use super::explain::Explain;
 use super::flow_reports::{FlowQuery, TrafficQuery};
 use super::probe::ProbeQuery;
@@ -61,6 +62,10 @@ pub(crate) enum PeerQuery {
     WithoutLinkLocal { endpoints: Vec<Id> },
     /// Returns whether the receiver's daemon serves Docker.
     ServesDocker,
+    /// Returns [`super::container_list::ContainerAnswer`].
+    Containers(ContainerQuery),
+    /// Says that the sender's last answer to [`PeerQuery::Containers`] is outdated. Returns `null`.
+    ContainersChanged,
 }
 
 /// How the receiver of [`PeerQuery::Underlay`] sees the path.

@@ -54,7 +54,7 @@ impl PeerState {
     }
 
     /// The state as far as it concerns the node's containers on a network.
-    pub(crate) fn on_network(self, is_encrypted: bool) -> PeerState {
+    pub fn on_network(self, is_encrypted: bool) -> PeerState {
         let is_unaffected = self.fault() == Some(PeerFault::NoSession) && !is_encrypted;
         if self == PeerState::Presumed || is_unaffected { PeerState::Sound } else { self }
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use futures_util::future::BoxFuture;
+use tokio::sync::mpsc;
 
 use super::components::cpu_shortage::CpuShortage;
 use super::components::dns::ContainerDns;
@@ -13,6 +14,7 @@ use super::components::edge::EdgeSupervisor;
 use super::components::observer::TrafficObserver;
 use super::components::reattach::Reattacher;
 use super::components::sandboxes::SandboxVisitor;
+use super::shared::container_message::ContainerMessage;
 use super::shared::state::DaemonShared;
 use crate::host::config::ciphers::CipherRanking;
 use crate::host::config::user_dirs::UserDirs;
@@ -43,6 +45,8 @@ pub struct Control {
     /// Held while `apply` runs, because two runs would both create what is missing.
     pub(super) applying: Mutex<()>,
     pub(crate) docker_namesake_lookup: OnceLock<DockerNamesakeLookup>,
+    /// Leads to the Docker plug-in, once that has started.
+    pub(super) container_messages: OnceLock<mpsc::Sender<ContainerMessage>>,
 }
 
 impl Control {
@@ -63,6 +67,7 @@ impl Control {
             verifying: Mutex::default(),
             applying: Mutex::default(),
             docker_namesake_lookup: OnceLock::new(),
+            container_messages: OnceLock::new(),
         };
         control.change(|state| {
             state.journal.rewrite_all_entries();

@@ -50,5 +50,6 @@ pub mod status;
 pub(crate) mod tests;
 
 pub use self::control::Control;
+pub(crate) use self::shared::container_message::ContainerMessage;
 
 released_names!(daemon);

@@ -23,6 +23,9 @@ const SETTING_SYNONYMS: [(&str, &str); 5] =
 /// The labels by which a service of Swarm chooses how it is balanced, without `vxmesh.`.
 pub(super) const BALANCING_KEYS: [&str; 4] = ["scheduler", "affinity", "drain", "prefer-local"];
 
+/// Asks for the read-only part of Docker's API. It is no setting: its container stays plain.
+pub(super) const READER_LABEL: &str = "vxmesh.docker-api";
+
 /// Where settings stand, among the keys of others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SettingSource {
@@ -208,6 +211,12 @@ pub(super) fn first_setting<'a>(labels: impl IntoIterator<Item = &'a String>) ->
 pub(super) fn is_misspelt_service_label(key: &str) -> bool {
     let Some(name) = after_vxmesh(key) else { return false };
     key != SERVICE_LABEL && (name == "service" || typos::meant(name, &["service"]).is_some())
+}
+
+/// Whether a key is [`READER_LABEL`], or was probably meant to be.
+pub(super) fn resembles_reader_label(key: &str) -> bool {
+    let Some(name) = after_vxmesh(key) else { return false };
+    strsim::osa_distance(&typos::letters(name), "dockerapi") <= 2
 }
 
 pub(super) fn is_balancing_label(key: &str) -> bool {

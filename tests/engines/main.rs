@@ -13,6 +13,7 @@
 //! | [`backends`] | its containers with the label `vxmesh.service` |
 //! | [`replies`] | the replies of a container on several networks |
 //! | [`neighbours`] | what one container's label, rules or MAC do to the others on its network |
+//! | [`readers`] | the read-only Docker API, with the containers of all hosts |
 //! | [`recreated`] | networks that are removed and created again |
 //! | [`options`] | Docker's commands and options beside those of tutorials |
 //! | [`beside_docker`] | dockerd's bridges, resolver, firewall and socket |
@@ -60,6 +61,7 @@ mod policy;
 mod policy_names;
 mod ports;
 mod proxy;
+mod readers;
 mod recreated;
 mod replies;
 mod rival_names;

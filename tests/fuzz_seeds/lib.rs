@@ -20,6 +20,7 @@ pub mod targets {
     pub mod coalesce;
     pub mod connections;
     pub mod docker_context;
+    pub mod docker_reader;
     pub mod ecn;
     pub mod edge;
     pub mod entry;

@@ -247,6 +247,18 @@ fn the_labels_of_podmans_containers_are_checked_under_the_unit() {
 mod long {
     use super::*;
 
+    const READER: &str = include_str!("reader.sh");
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_unit_serves_dockers_api_to_traefik_as_its_user() {
+        need!(support::engines::can_run());
+        need!(support::installed("/usr/local/lib/vxmesh-tests/traefik/bin/traefik"));
+        let Some(mut machine) = machine() else { return };
+        machine.run(&install(&format!("{}/vxmesh_*.deb", packages())));
+        machine.run(READER);
+    }
+
     #[test]
     #[ignore = "tests/long runs it"]
     fn the_package_of_0_1_is_upgraded_under_connections() {

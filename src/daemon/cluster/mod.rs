@@ -6,6 +6,7 @@
 //! | `mod` | the state machine under the daemon's lock |
 //! | `answer` | the RPC server |
 //! | `peer_queries` | other hosts' queries about traffic |
+//! | `container_queries` | passes queries about Docker's containers between other hosts and the plug-in |
 //! | `identity` | this host's identity, and its keys |
 //! | `driver` | the control port's sockets |
 //! | `parking`, `relay` | requests to a host behind NAT: it parks connections, and a public member passes callers on |
@@ -37,6 +38,7 @@ mod answer;
 pub(super) mod bootstrap;
 mod catch_up;
 mod causes;
+mod container_queries;
 pub(super) mod diagnose;
 pub(super) mod driver;
 mod duplicates;

@@ -70,6 +70,10 @@ impl Control {
                 blocking(move || json(control.capture_here(endpoint, request, &options, Some(peer))?)).await
             }
 
+            // Readers of Docker's API.
+            PeerQuery::Containers(query) => json(self.answer_container_query(peer, query).await),
+            PeerQuery::ContainersChanged => self.note_changed_containers(peer).and_then(json),
+
             // Draining.
             PeerQuery::SetDrained { drained } => blocking(move || control.set_drained(drained).and_then(json)).await,
             PeerQuery::BusyBackends { backends, reset } => {

@@ -7,6 +7,7 @@ mod host_access;
 pub(crate) mod labels;
 mod neighbours;
 pub(crate) mod podman_socket;
+pub(crate) mod readers;
 pub(in crate::daemon) mod swarms;
 
 use std::collections::{BTreeMap, BTreeSet};

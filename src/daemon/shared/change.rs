@@ -189,6 +189,7 @@ impl DaemonShared {
         self.plan.store(Arc::new(state.node.tables.plan()));
         self.dataplane.replan();
         self.names_changed.notify_one();
+        self.endpoints_changed.notify_one();
     }
 
     /// Blocks until change `number` is on disk. Group commit: the first waiter writes for all.

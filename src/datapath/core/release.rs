@@ -68,6 +68,8 @@ impl Release {
     pub const WITH_CLOSED_FAMILIES: Release = Release(0, 10);
     /// The first release whose nodes read an address or an interface in a Swarm service's label `vxmesh.publish`.
     pub const WITH_BOUND_SWARM_PORTS: Release = Release(0, 10);
+    /// The first release whose nodes list their Docker containers for another host's readers.
+    pub const WITH_CONTAINER_LISTS: Release = Release(0, 10);
 
     /// Parses a version such as `0.2.0`. Anything unparsable counts as the first release.
     pub fn of(program: &str) -> Release {

@@ -18,7 +18,7 @@ use vxmesh_datapath::core::policy::{Rule, RuleSpec};
 
 use self::backends::LocalEndpoint;
 use super::docker::proxy::PUBLISH_LABEL;
-use super::settings::{self, EngineSettings, SettingSource};
+use super::settings::{self, EngineSettings, READER_LABEL, SettingSource};
 use super::typos;
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
@@ -99,7 +99,8 @@ impl LabelComparison {
 pub(super) fn is_compared(key: &str) -> bool {
     let is_setting = SettingSource::Label.meant(key).is_some();
     let names_service = key == SERVICE_LABEL || key == SERVICE_ANNOTATION || settings::is_misspelt_service_label(key);
-    is_setting || names_service || key == PUBLISH_LABEL || settings::is_balancing_label(key)
+    let configures_service = key == PUBLISH_LABEL || settings::is_balancing_label(key);
+    is_setting || names_service || configures_service || settings::resembles_reader_label(key)
 }
 
 /// The network namespace of a container's process. `None` if the process has just ended. Blocks.
@@ -141,6 +142,13 @@ fn read_setting<'a>(source: SettingSource, key: &str, value: &'a str) -> Option<
     }
     if settings::is_misspelt_service_label(key) {
         return Some(DeclaredSetting::Unusable(typos::sentence("label", key, SERVICE_LABEL)));
+    }
+    if key == READER_LABEL {
+        let why = "only Docker's containers can read Docker's API, so remove the label";
+        return Some(DeclaredSetting::Unusable(why.to_owned()));
+    }
+    if settings::resembles_reader_label(key) {
+        return Some(DeclaredSetting::Unusable(typos::sentence("label", key, READER_LABEL)));
     }
     if settings::is_balancing_label(key) {
         let why = "it only applies to Swarm services, so remove it and use `vxmesh service update SERVICE`";

@@ -1,7 +1,7 @@
 //! Applies a container's labels to its endpoints. Docker has started the container by then, so a wrong label cannot be
 //! refused: the container stays paused, and `status` says why.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use vxmesh_controlplane::compact::CollectBTree;
@@ -157,11 +157,7 @@ impl DockerDriver {
             return Ok(stored);
         }
 
-        let image = match self.api.get::<ImageInspect>(&format!("/images/{}/json", container.image)).await {
-            Ok(image) => image.config.map(|config| config.labels).unwrap_or_default(),
-            Err(DockerApiError::Refused(404, _)) => return Ok(None),
-            Err(e) => return Err(e),
-        };
+        let Some(image) = self.read_image_labels(&container.image_path()).await? else { return Ok(None) };
         let inherited = container.config.labels.iter().filter(|(key, value)| image.get(*key) == Some(value));
         let is_ours = |key: &String| key == SERVICE_LABEL || SettingSource::Label.setting(key).is_some();
         let keys: BTreeSet<String> = inherited.map(|(key, _)| key.clone()).filter(is_ours).into_set();
@@ -169,6 +165,15 @@ impl DockerDriver {
         self.update_record(&container.id, |record| record.image_labels = Some(keys.clone()));
         self.store_labelled().await;
         Ok(Some(keys))
+    }
+
+    /// All labels of the image at an API path. `None` if the image was removed.
+    pub(super) async fn read_image_labels(
+        &self,
+        path: &str,
+    ) -> Result<Option<BTreeMap<String, String>>, DockerApiError> {
+        let image: Option<ImageInspect> = self.api.find(path).await?;
+        Ok(image.map(|image| image.config.map(|config| config.labels).unwrap_or_default()))
     }
 
     /// The containers with a problem, whose cause may pass: a full disk, or a member of an earlier version.

@@ -4,12 +4,14 @@
 //! them. Networks are listed as the user has typed them: see [`super::labelled::lists_network`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 
 use vxmesh_controlplane::tables::{Id, SERVICE_LABEL};
 
 use super::ids::ContainerId;
 use super::list_schedule::EVENT_SETTLING_TIME;
+use super::summary::ContainerSummary;
 use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::daemon::monitor::problem::ActiveProblem;
 
@@ -20,6 +22,8 @@ pub(super) struct DockerContainers {
     /// The networks of the stopped containers that have rules, as dockerd has last listed them. After the daemon's
     /// start, those of the labelled containers are among them, since both are stored as one list.
     pub(super) networks_of_stopped_with_rules: BTreeSet<String>,
+    /// Whether this daemon has ever inspected all running containers.
+    pub(super) are_summarized: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,6 +57,21 @@ pub(super) struct ContainerRecord {
     pub(super) label_problems: BTreeMap<Id, ActiveProblem>,
     /// Why it is stopped, if dockerd has given it up although its restart policy asks for it to run.
     pub(super) restart_problem: Option<ActiveProblem>,
+    /// What readers of Docker's API learn of it.
+    pub(super) summary: Option<Arc<ContainerSummary>>,
+    pub(super) reader_label: ReaderLabel,
+}
+
+/// Who has given a container the label `vxmesh.docker-api=read-only`. Only its own makes it a reader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum ReaderLabel {
+    /// Also for a container without the label.
+    #[default]
+    Unchecked,
+    Own,
+    OfImage,
+    /// The label may be the image's.
+    ImageRemoved,
 }
 
 /// Whether dockerd's description of a container could be read.
@@ -135,7 +154,10 @@ impl DockerContainers {
         for (id, keys) in stored.image_labels {
             records.entry(ContainerId::new(id)).or_default().image_labels = Some(keys);
         }
-        DockerContainers { dockerd: DockerdState::Away, records, networks_of_stopped_with_rules: stored.networks }
+        for id in stored.api_readers {
+            records.entry(ContainerId::new(id)).or_default().reader_label = ReaderLabel::Own;
+        }
+        DockerContainers { records, networks_of_stopped_with_rules: stored.networks, ..DockerContainers::default() }
     }
 
     /// What the next daemon must know before dockerd answers: which containers are plain, which networks have a
@@ -154,6 +176,9 @@ impl DockerContainers {
 
             if let Some(keys) = &record.image_labels {
                 stored.image_labels.insert(id.to_string(), keys.clone());
+            }
+            if record.reader_label == ReaderLabel::Own {
+                stored.api_readers.insert(id.to_string());
             }
             // For a downgrade: once an image is gone, 0.8 trusts a container's service label only if it is listed here.
             if record.image_is_known_to_lack_service_label() {

@@ -90,15 +90,18 @@ impl DockerDriver {
         for record in self.known().containers.records_mut() {
             record.is_polled_backend = false;
         }
+        self.summarize_exits_except(&running);
         for container in running {
             self.sync_container_and_names(&container.id).await;
         }
+        self.known().containers.are_summarized = true;
         self.control.engine_names().finish_list();
 
         self.swarm_changed.notify_one();
         self.networks_changed.notify_one();
         self.host_ports_changed.notify_one();
         self.reconnected.notify_one();
+        self.summaries_changed.notify_one();
     }
 
     /// Queues the events, and drops the names of a container that has left at once. An inspection can hold up the queue
@@ -112,12 +115,18 @@ impl DockerDriver {
         }
     }
 
-    /// Tells the resolver if a container has exited, or has left a network.
+    /// Tells the resolver and the readers of Docker's API if a container has exited, or has left a network.
     fn drop_names_after(&self, event: &DockerEvent) {
         let Some(container) = event.container() else { return };
         match (event.kind.as_str(), event.action.as_str()) {
-            ("container", "die") => self.control.engine_names().forget(&container),
-            ("network", "disconnect") => self.control.engine_names().disconnect(&container, &event.actor.id),
+            ("container", "die") => {
+                self.control.engine_names().forget(&container);
+                self.summarize_exit(&container);
+            }
+            ("network", "disconnect") => {
+                self.control.engine_names().disconnect(&container, &event.actor.id);
+                self.summarize_disconnect(&container, &event.actor.id);
+            }
             _ => {}
         }
     }
@@ -157,6 +166,7 @@ impl DockerDriver {
     /// Tells the cluster and the resolver what dockerd knows of a container. Only for the task that reads the events.
     async fn sync_container_and_names(self: &Arc<DockerDriver>, id: &ContainerId) {
         if let Some(container) = self.sync_container(id).await {
+            self.summarize(&container);
             self.describe_to_resolver(&container).await;
             self.end_inspection_retries(id);
         }
@@ -182,7 +192,11 @@ impl DockerDriver {
             {
                 self.sync_container_and_names(&id).await;
             }
-            ("container", "pause" | "unpause", Some(id)) => _ = self.sync_container(&id).await,
+            ("container", "pause" | "unpause", Some(id)) => {
+                if let Some(container) = self.sync_container(&id).await {
+                    self.summarize(&container);
+                }
+            }
             ("container", "die", Some(id)) => _ = self.update_record(&id, |record| record.is_polled_backend = false),
             ("network", "connect", container) => {
                 if let Some(id) = container {

@@ -13,7 +13,7 @@ use hyper::body::Bytes;
 use serde_json::json;
 
 use super::api::DockerApiError;
-use super::container_records::{ContainerKind, DockerdState, NetworksPoll};
+use super::container_records::{ContainerKind, DockerdState, NetworksPoll, ReaderLabel};
 use super::events::DockerEvents;
 use super::ids::ContainerId;
 use super::labelled::{ALL_CONTAINERS_PATH, ListedContainer, has_settings};
@@ -59,6 +59,11 @@ impl DockerDriver {
         self.known().list_schedule.on_dockerd_start(Instant::now());
         self.known().containers.match_list(listed.iter().map(|container| (container.id.clone(), container.kind())));
         self.store_labelled_later();
+        for container in &listed {
+            self.offer_summary(container.summary());
+        }
+        // Containers may have been removed meanwhile.
+        self.summaries_changed.notify_one();
         let unread = listed.into_iter().filter(ListedContainer::needs_inspection);
         tokio::spawn(self.clone().learn_settings(unread.map(|container| container.id).collect()));
 
@@ -97,7 +102,8 @@ impl DockerDriver {
     fn forget_container(self: &Arc<DockerDriver>, id: &ContainerId) {
         let removed = self.known().containers.remove(id);
         self.control.forget_container(id);
-        if removed.is_some_and(|record| record.kind != ContainerKind::Unknown) {
+        self.summaries_changed.notify_one();
+        if removed.is_some_and(|it| it.kind != ContainerKind::Unknown || it.reader_label == ReaderLabel::Own) {
             self.store_labelled_later();
         }
     }
@@ -108,6 +114,7 @@ impl DockerDriver {
         for id in ids {
             let Ok(container) = self.container(&id).await else { continue };
             self.remember_if_plain(&container);
+            self.offer_summary(container.summary());
             if has_settings(&container.config.labels) {
                 _ = self.labels_of_image(&container).await;
             }

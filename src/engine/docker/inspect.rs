@@ -8,6 +8,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
 use vxmesh_controlplane::tables::{COMPOSE_PROJECT_LABEL, SERVICE_LABEL, check_service_name};
@@ -16,6 +18,7 @@ use super::api::DockerApiError;
 use super::ids::{self, ContainerId, DockerNetworkId};
 use super::paths::is_same_socket;
 use super::state::DockerDriver;
+use crate::client::encode;
 use crate::engine::containers::nullable;
 
 /// Restart policies by which a container runs whenever dockerd does.
@@ -37,7 +40,10 @@ pub(super) struct ContainerInspect {
     pub(super) name: String,
     /// The image's id.
     #[serde(default)]
-    pub(super) image: String,
+    image: String,
+    /// Since Docker 28, with containerd's image store.
+    #[serde(default)]
+    image_manifest_descriptor: Value,
     pub(super) state: ContainerState,
     pub(super) config: ContainerConfig,
     #[serde(default, deserialize_with = "nullable")]
@@ -57,6 +63,9 @@ struct ContainerMount {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerState {
     pub(super) running: bool,
+    /// Such as `running`, `paused`, `restarting` or `exited`.
+    #[serde(default)]
+    pub(super) status: String,
     #[serde(default)]
     pub(super) paused: bool,
     #[serde(default)]
@@ -111,6 +120,9 @@ pub(super) struct ContainerConfig {
     pub(super) stop_timeout: Option<i64>,
     #[serde(default, deserialize_with = "nullable")]
     healthcheck: HealthCheckConfig,
+    /// By `NUMBER/PROTOCOL`.
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) exposed_ports: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
@@ -120,6 +132,8 @@ struct ContainerHostConfig {
     /// `NAME:ADDRESS`, for /etc/hosts.
     extra_hosts: Option<Vec<String>>,
     dns: Option<Vec<String>>,
+    #[serde(default)]
+    network_mode: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -133,6 +147,16 @@ struct RestartPolicy {
 pub(super) struct ContainerNetworkSettings {
     #[serde(default, deserialize_with = "nullable")]
     pub(super) networks: BTreeMap<String, DockerEndpointSettings>,
+    /// By `NUMBER/PROTOCOL`. Empty in a list, and for a container that is off Docker's bridges.
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) ports: BTreeMap<String, Option<Vec<DockerPortBinding>>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct DockerPortBinding {
+    pub(super) host_ip: String,
+    pub(super) host_port: String,
 }
 
 #[derive(Deserialize)]
@@ -257,6 +281,26 @@ impl ContainerInspect {
     /// Whether the user has given the container a name for its host, as in `host.docker.internal:host-gateway`.
     pub(super) fn has_host_gateway_entry(&self) -> bool {
         self.host_config.extra_hosts.iter().flatten().any(|host| host.ends_with(":host-gateway"))
+    }
+
+    /// The API path of the image that the container runs. An image for several platforms has other labels for each,
+    /// and dockerd would describe this host's. It ignores the parameter before version 28.1.
+    pub(super) fn image_path(&self) -> String {
+        let path = format!("/images/{}/json", self.image);
+        match self.image_manifest_descriptor.get("platform").filter(|platform| platform.is_object()) {
+            Some(platform) => format!("{path}?platform={}", encode(&platform.to_string())),
+            None => path,
+        }
+    }
+
+    /// The network that the container was created on, or `host`, or `container:NAME`.
+    pub(super) fn network_mode(&self) -> &str {
+        &self.host_config.network_mode
+    }
+
+    /// Docker's word for its health, if it has a check.
+    pub(super) fn health_status(&self) -> Option<&str> {
+        self.state.health.as_ref().map(|health| health.status.as_str())
     }
 
     /// The container's first process, or 0.

@@ -20,11 +20,12 @@ use super::api::{DockerApi, DockerApiError};
 use super::container_records::{ContainerKind, NetworksPoll};
 use super::ids::{ContainerId, DockerNetworkId};
 use super::inspect::service_of_label;
-use super::running_list::ListedHostConfig;
+use super::running_list::{ListedHostConfig, own_name};
 use super::state::DockerDriver;
+use super::summary::ContainerSummary;
 use crate::client::encode;
 use crate::engine::containers::nullable;
-use crate::engine::settings::first_setting;
+use crate::engine::settings::{READER_LABEL, first_setting};
 use crate::host::thread_pools::blocking;
 
 /// Unlike an inspection, a list waits for no container.
@@ -75,7 +76,15 @@ impl ListedContainer {
     /// Whether its next Join needs what only an inspection shows: its image's labels, or the options of its other
     /// networks. A container that runs is inspected anyway.
     pub(super) fn needs_inspection(&self) -> bool {
-        self.state != "running" && (has_settings(&self.labels) || self.next_networks().len() > 1)
+        let needs_image = has_settings(&self.labels) || self.labels.contains_key(READER_LABEL);
+        self.state != "running" && (needs_image || self.next_networks().len() > 1)
+    }
+
+    /// Only an inspection shows a container's health and ports, so this one counts as stopped until then.
+    pub(super) fn summary(&self) -> ContainerSummary {
+        let state = if self.runs() { "created" } else { &self.state };
+        let name = own_name(&self.names).unwrap_or(&self.id);
+        ContainerSummary::of_stopped(&self.id, name, state, self.labels.clone(), &self.host_config.network_mode)
     }
 
     /// The networks that the container joins at its next start. Without any, dockerd may go back to the first one.

@@ -24,6 +24,8 @@
 //! | `adoption` | binds a network that dockerd creates again to the one that the cluster has kept |
 //! | `network_settings` | whether an older network of the same name can stand in for a new one |
 //! | `container_records` | what the daemon knows of Docker's containers |
+//! | `summary`, `summaries` | what readers may learn of a container; keeps that up to date |
+//! | `readers` | the read-only part of Docker's API, with the containers of all hosts |
 //! | `bridge` | decides who gets Docker's bridge |
 //! | `containers` | names, aliases and services of this host's containers |
 //! | `network_order` | tells the resolver the order of a container's networks, and its names on Docker's own |
@@ -87,6 +89,7 @@ mod plain_containers;
 mod plugin;
 mod problems;
 pub mod proxy;
+mod readers;
 pub mod relay;
 mod replies;
 mod reported;
@@ -96,6 +99,8 @@ mod running_list;
 mod sockets;
 mod standalone;
 mod state;
+mod summaries;
+mod summary;
 mod swarm;
 mod swarm_role;
 #[cfg(test)]
@@ -147,6 +152,7 @@ fn start_jobs(docker: Arc<DockerDriver>) {
     tokio::spawn(problems::run(docker.clone(), running.clone()));
     tokio::spawn(host_ports::run(docker.clone(), running));
     tokio::spawn(revive::run(docker.clone()));
+    tokio::spawn(readers::run(docker.clone()));
     tokio::spawn(swarm::run(docker));
 }
 
@@ -164,7 +170,7 @@ mod tests {
         let plugin = DockerPlugin::prepare(control.clone(), &dir.path().join("docker.sock")).unwrap();
         start_jobs(plugin.driver.clone());
         tokio::task::yield_now().await;
-        for (fault, count) in [(JobFault::Fails, 7), (JobFault::Hangs, 5)] {
+        for (fault, count) in [(JobFault::Fails, 8), (JobFault::Hangs, 6)] {
             let jobs = control.supervisor.watched_for(fault);
             assert_eq!(jobs.len(), count, "{jobs:?}");
             control.supervisor.check_named(fault, &jobs, || control.supervisor.troubled()).await;

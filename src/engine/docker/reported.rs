@@ -23,6 +23,8 @@ impl RunningContainer {
     fn compared_labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.labels.clone();
         labels.retain(|key, _| declared::is_compared(key));
+        // The job that serves readers reports why it cannot serve one.
+        labels.remove(settings::READER_LABEL);
         // Swarm's leader reports these once for the service.
         if self.labels.contains_key(SERVICE_ID_LABEL) {
             labels.retain(|key, _| !settings::is_balancing_label(key));

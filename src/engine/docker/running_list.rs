@@ -50,11 +50,14 @@ struct ListedPort {
     protocol: String,
 }
 
+/// A listed container also has a name below each container that links to it, such as `/web/db`.
+pub(super) fn own_name(names: &[String]) -> Option<&str> {
+    names.iter().map(|name| name.trim_start_matches('/')).find(|name| !name.contains('/'))
+}
+
 impl RunningContainer {
-    /// Its own name. It also has one below each container that links to it, such as `/web/db`.
     pub(super) fn name(&self) -> &str {
-        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
-        names.find(|name| !name.contains('/')).unwrap_or(&self.id)
+        own_name(&self.names).unwrap_or(&self.id)
     }
 
     pub(super) fn networks(&self) -> impl Iterator<Item = &DockerNetworkId> {

@@ -38,6 +38,8 @@ pub(super) struct DockerDriver {
     pub(super) host_ports_changed: Notify,
     /// Wakes the task that restarts containers, when dockerd answers again.
     pub(super) reconnected: Notify,
+    /// Wakes the task that serves readers of Docker's API, here and on other hosts.
+    pub(super) summaries_changed: Notify,
     /// Held while [`DockerDriverState::containers`] are stored, so that an older state cannot overtake a newer one.
     pub(super) storing_labelled: tokio::sync::Mutex<()>,
 }
@@ -152,6 +154,7 @@ impl DockerDriver {
             networks_changed: Notify::new(),
             host_ports_changed: Notify::new(),
             reconnected: Notify::new(),
+            summaries_changed: Notify::new(),
             storing_labelled: tokio::sync::Mutex::default(),
             control,
         })

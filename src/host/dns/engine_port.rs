@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use arc_swap::ArcSwapOption;
 use vxmesh_controlplane::node::{NamespaceId, Sandbox};
 
+use super::address::OtherPorts;
 use super::iptables;
 use super::nftables::Nftables;
 use crate::host::error::Error;
@@ -21,8 +22,10 @@ pub(super) struct EngineRedirect {
     pub(super) sandbox: Sandbox,
     pub(super) identity: NamespaceId,
     ports: ResolverPorts,
-    /// Whether the engine's port is closed. `None` after [`EngineRedirect::withdraw`]. Locked during changes.
-    installed: Mutex<Option<bool>>,
+    /// `None` after [`EngineRedirect::withdraw`]. Locked during changes.
+    installed: Mutex<Option<OtherPorts>>,
+    /// Whether the daemon serves Docker's API in this sandbox. It takes effect with [`EngineRedirect::set_closed`].
+    pub(super) has_api: AtomicBool,
     /// Whether the engine's port should be closed as of the last change, also if that has failed. For tasks, which must
     /// not wait for the lock.
     is_closed: AtomicBool,
@@ -32,9 +35,10 @@ pub(super) struct EngineRedirect {
 impl EngineRedirect {
     /// Takes charge of the rules that [`install`] has made.
     pub(super) fn new(sandbox: Sandbox, identity: NamespaceId, ports: ResolverPorts, closed: bool) -> EngineRedirect {
-        let installed = Mutex::new(Some(closed));
+        let installed = Mutex::new(Some(other_ports(closed, false)));
+        let has_api = AtomicBool::new(false);
         let is_closed = AtomicBool::new(closed);
-        EngineRedirect { sandbox, identity, ports, installed, is_closed, failure: ArcSwapOption::empty() }
+        EngineRedirect { sandbox, identity, ports, installed, has_api, is_closed, failure: ArcSwapOption::empty() }
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -49,21 +53,23 @@ impl EngineRedirect {
     pub(super) fn set_closed(&self, is_wanted: impl FnOnce() -> bool) {
         let mut installed = self.installed();
         let closed = is_wanted();
+        let wanted = other_ports(closed, self.has_api.load(Ordering::Acquire));
         let ports = self.ports;
 
         let mut failure = None;
-        if *installed == Some(!closed) {
+        if let Some(old) = installed.filter(|old| *old != wanted) {
+            let is_closing = old == OtherPorts::Open;
             let changed = self.in_sandbox(|| match Nftables::in_use() {
-                Some(nftables) => nftables.dnat_to(ports, closed),
-                None if closed && install_by_nftables(ports).is_ok() => Ok(()),
-                None if closed => iptables::close_others(ports),
-                None => iptables::reopen_others(),
+                Some(nftables) => nftables.dnat_to(ports, wanted),
+                None if is_closing && install_by_nftables(ports, wanted).is_ok() => Ok(()),
+                None => iptables::filter(ports, wanted),
             });
             match changed {
-                Ok(()) => *installed = Some(closed),
-                Err(e) if closed => {
+                Ok(()) => *installed = Some(wanted),
+                Err(e) if is_closing => {
                     failure = Some(format!("Docker's resolver can be used to bypass name-based rules: {e}"))
                 }
+                Err(e) if closed => failure = Some(format!("cannot open or close the port of Docker's API: {e}")),
                 Err(e) => {
                     failure = Some(format!("Docker's resolver is still blocked, so external names do not resolve: {e}"))
                 }
@@ -77,8 +83,8 @@ impl EngineRedirect {
     /// Gives the queries back to the engine, for good. The container may go on running, on other networks. Blocks.
     pub(super) fn withdraw(&self) {
         let mut installed = self.installed();
-        let was_closed = installed.take() == Some(true);
-        if let Err(e) = self.in_sandbox(|| withdraw(was_closed)) {
+        let was_closed = installed.take().is_some_and(|others| others != OtherPorts::Open);
+        if let Err(e) = self.in_sandbox(|| withdraw(self.ports, was_closed)) {
             tracing::warn!("cannot remove the DNAT rule for DNS, so DNS may fail in a detached container: {e}");
         }
     }
@@ -87,8 +93,16 @@ impl EngineRedirect {
         netns::find(&self.sandbox, self.identity)?.map_or(Ok(()), |namespace| namespace.run(work))
     }
 
-    fn installed(&self) -> MutexGuard<'_, Option<bool>> {
+    fn installed(&self) -> MutexGuard<'_, Option<OtherPorts>> {
         self.installed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn other_ports(is_closed: bool, has_api: bool) -> OtherPorts {
+    match (is_closed, has_api) {
+        (false, _) => OtherPorts::Open,
+        (true, false) => OtherPorts::Closed,
+        (true, true) => OtherPorts::ClosedExceptApi,
     }
 }
 
@@ -96,10 +110,11 @@ impl EngineRedirect {
 /// ports `are_inherited` from an earlier daemon, its iptables rules may still be right, and are then left alone.
 /// Call this on a thread in the sandbox's namespace.
 pub(super) fn install(ports: ResolverPorts, are_inherited: bool, closed: bool) -> Result<(), Error> {
+    let others = other_ports(closed, false);
     if let Some(nftables) = Nftables::in_use() {
-        return nftables.dnat_to(ports, closed);
+        return nftables.dnat_to(ports, others);
     }
-    if closed && install_by_nftables(ports).is_ok() {
+    if closed && install_by_nftables(ports, others).is_ok() {
         return Ok(());
     }
 
@@ -112,25 +127,25 @@ pub(super) fn install(ports: ResolverPorts, are_inherited: bool, closed: bool) -
         iptables::dnat_to(ports)?
     };
     match closed {
-        true => iptables::close_others(ports),
+        true => iptables::filter(ports, others),
         // This fails without a filter table, in which no earlier daemon can have left anything.
-        false if had_rules => iptables::reopen_others().or(Ok(())),
+        false if had_rules => iptables::filter(ports, others).or(Ok(())),
         false => Ok(()),
     }
 }
 
-/// Redirects, and closes the engine's port. It needs no process, and works before the engine has its own rules,
+/// Redirects, and filters the other ports. It needs no process, and works before the engine has its own rules,
 /// whichever firewall they are for. Call this on a thread in the sandbox's namespace.
-pub(super) fn install_by_nftables(ports: ResolverPorts) -> Result<(), Error> {
-    Nftables::open()?.dnat_to(ports, true)
+pub(super) fn install_by_nftables(ports: ResolverPorts, others: OtherPorts) -> Result<(), Error> {
+    Nftables::open()?.dnat_to(ports, others)
 }
 
-fn withdraw(was_closed: bool) -> Result<(), Error> {
+fn withdraw(ports: ResolverPorts, was_closed: bool) -> Result<(), Error> {
     match Nftables::in_use() {
         Some(nftables) if nftables.is_of_engine() => return nftables.withdraw(),
         // Rules in iptables may date from before the container had rules about names.
         Some(nftables) => nftables.withdraw()?,
-        None if was_closed => iptables::reopen_others()?,
+        None if was_closed => iptables::filter(ports, OtherPorts::Open)?,
         None => {}
     }
     iptables::withdraw()

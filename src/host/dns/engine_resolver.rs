@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use vxmesh_controlplane::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN};
 use vxmesh_controlplane::node::{NamespaceId, Sandbox};
 
-use super::address::RESOLVER_IP;
+use super::address::{OtherPorts, RESOLVER_IP};
 use super::client::DnsClient;
 use super::engine_port::{self, EngineRedirect, ResolverPorts};
 use super::framing::{read_message, write_message};
@@ -76,7 +76,7 @@ impl EngineDnsSockets {
     pub(super) fn open_early(runtime: &Handle) -> Result<EngineDnsSockets, Error> {
         Netlink::open()?.set_up("lo")?;
         let sockets = EngineDnsSockets::bind(runtime, None, true)?;
-        engine_port::install_by_nftables(sockets.ports)?;
+        engine_port::install_by_nftables(sockets.ports, OtherPorts::Closed)?;
         Ok(sockets)
     }
 

@@ -4,9 +4,12 @@
 //! Applications send from 127.0.0.1. The daemon sends from 127.0.0.11, so its forwarded queries skip these rules, and
 //! match the engine's.
 
+use super::address::{DOCKER_API_PORT, OtherPorts};
 use crate::host::error::Error;
 use crate::host::helper::protocol::{DnsRule, DnsRuleKind, IptablesCall, IptablesListing};
 use crate::host::net::iptables;
+
+const ACCEPT_API: DnsRule = DnsRule { kind: DnsRuleKind::AcceptApi, is_udp: false, port: DOCKER_API_PORT };
 
 /// Redirects the sandbox's queries to a UDP port and a TCP port. Returns whether an earlier daemon had rules.
 pub(super) fn dnat_to(ports: [u16; 2]) -> Result<bool, Error> {
@@ -36,22 +39,26 @@ pub(super) fn withdraw() -> Result<(), Error> {
     delete(&iptables::dns_rules(IptablesListing::NatOutput)?)
 }
 
-/// Drops all packets to 127.0.0.11 except those to our UDP port and our TCP port.
-pub(super) fn close_others(ports: [u16; 2]) -> Result<(), Error> {
-    let old = iptables::dns_rules(IptablesListing::FilterInput)?;
-    let rules = rules_for(DnsRuleKind::CloseOthers, ports);
-    if are_same(&old, &rules) {
-        return Ok(());
+/// Drops the packets to 127.0.0.11 that are neither for our UDP port, nor our TCP port, nor one of the open `others`.
+pub(super) fn filter(ports: [u16; 2], others: OtherPorts) -> Result<(), Error> {
+    // An ACCEPT for another port is the container's own.
+    let mut listed = iptables::dns_rules(IptablesListing::FilterInput)?;
+    listed.retain(|rule| rule.kind == DnsRuleKind::CloseOthers || *rule == ACCEPT_API);
+    if others == OtherPorts::Open {
+        return delete(&listed);
     }
 
-    // Insert before deleting, so that no packet passes in between.
-    insert(&rules)?;
-    delete(&old)
-}
+    let (old_accepts, old_drops): (Vec<DnsRule>, Vec<DnsRule>) = listed.iter().partition(|rule| **rule == ACCEPT_API);
+    let drops = rules_for(DnsRuleKind::CloseOthers, ports);
+    if !are_same(&old_drops, &drops) {
+        // Insert before deleting, so that no packet passes in between.
+        insert(&drops)?;
+        delete(&old_drops)?;
+    }
 
-/// Undoes [`close_others`].
-pub(super) fn reopen_others() -> Result<(), Error> {
-    delete(&iptables::dns_rules(IptablesListing::FilterInput)?)
+    // The ACCEPT must come before the DROPs, so it is inserted last.
+    delete(&old_accepts)?;
+    if others == OtherPorts::ClosedExceptApi { insert(&[ACCEPT_API]) } else { Ok(()) }
 }
 
 /// Fails until the engine has its own rule, which it would put before ours.

@@ -3,7 +3,7 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `address` | 127.0.0.11, port 53 |
+//! | `address` | 127.0.0.11, and its ports |
 //! | `bridge`, `bridge_watch` | DNS in front of the resolvers of Podman's bridges; finds those |
 //! | `engine_resolver` | DNS in front of Docker's own resolver |
 //! | `relayed_queries` | the queries that wait for that resolver |
@@ -61,9 +61,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-pub(crate) use address::RESOLVER_IP;
+pub(crate) use address::{DOCKER_API_PORT, RESOLVER_IP};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bridge::BridgeResolvers;
 use bridge_watch::BridgeWatch;
@@ -122,6 +123,8 @@ pub(crate) struct DnsServer {
     unrestored: ArcSwap<BTreeMap<PathBuf, String>>,
     /// The sandboxes whose first queries wait for their labels: an answer from before the rules would open nothing.
     paused: watch::Sender<BTreeSet<NamespaceId>>,
+    /// The sandboxes in which [`DOCKER_API_PORT`] stays open under rules about names.
+    pub(crate) with_docker_api: ArcSwap<BTreeSet<NamespaceId>>,
 }
 
 #[derive(Debug)]
@@ -162,6 +165,7 @@ impl DnsServer {
             resolv_conf_error: ArcSwapOption::empty(),
             unrestored: ArcSwap::default(),
             paused: watch::Sender::default(),
+            with_docker_api: ArcSwap::default(),
         };
         names.set_resolvers(resolvers);
         Ok(names)
@@ -336,6 +340,7 @@ impl DnsServer {
         let bridge_failure = self.service.bridges().get(&client).and_then(|bridges| bridges.failure());
         let Some(redirect) = redirect else { return bridge_failure };
 
+        redirect.has_api.store(self.with_docker_api.load().contains(&sandbox), Ordering::Release);
         // The sandbox's task follows its rules at once, but does not retry a failed change.
         redirect.set_closed(|| self.service.gates.confines(&client));
         redirect.failure().or(bridge_failure)

@@ -12,7 +12,7 @@
 //!     chain policy {    # only under rules about names
 //!         type filter hook input priority 0
 //!         ip daddr 127.0.0.11 udp dport != UDP_PORT drop
-//!         ip daddr 127.0.0.11 tcp dport != TCP_PORT drop
+//!         ip daddr 127.0.0.11 tcp dport != TCP_PORT drop    # for a reader of Docker's API, also `tcp dport != 2375`
 //!     }
 //! }
 //! ```
@@ -30,7 +30,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use vxmesh_datapath::wire::frame::protocol;
 
 use self::message::*;
-use super::address::{RESOLVER_IP, RESOLVER_PORT};
+use super::address::{DOCKER_API_PORT, OtherPorts, RESOLVER_IP, RESOLVER_PORT};
 use crate::host::error::{Error, failed};
 
 /// The table of Docker's rules.
@@ -65,15 +65,15 @@ impl Nftables {
         self.send(&table(libc::NFT_MSG_GETTABLE, name)).is_ok()
     }
 
-    /// Redirects the sandbox's queries to two ports, and closes all others if `closed`. Replaces earlier rules in the
-    /// same transaction.
-    pub(super) fn dnat_to(&self, [udp, tcp]: [u16; 2], closed: bool) -> Result<(), Error> {
+    /// Redirects the sandbox's queries to two ports, and filters the `others`. Replaces earlier rules in the same
+    /// transaction.
+    pub(super) fn dnat_to(&self, [udp, tcp]: [u16; 2], others: OtherPorts) -> Result<(), Error> {
         let ports = [(protocol::UDP, udp), (protocol::TCP, tcp)];
         let mut requests = vec![deletion(), table(libc::NFT_MSG_NEWTABLE, DNS_NFT_TABLE), nat_chain(DNS_NFT_TABLE)];
         requests.extend(ports.map(|(protocol, port)| rule(protocol, port)));
-        if closed {
-            requests.push(filter_chain());
-            requests.extend(ports.map(|(protocol, port)| filter_rule(protocol, port)));
+        if others != OtherPorts::Open {
+            let open_tcp = if others == OtherPorts::ClosedExceptApi { &[tcp, DOCKER_API_PORT][..] } else { &[tcp] };
+            requests.extend([filter_chain(), filter_rule(protocol::UDP, &[udp]), filter_rule(protocol::TCP, open_tcp)]);
         }
         self.commit(&requests)
     }
@@ -133,12 +133,12 @@ fn filter_chain() -> Vec<u8> {
 }
 
 /// Drops what goes to another port of our address.
-fn filter_rule(protocol: u8, port: u16) -> Vec<u8> {
-    let expressions = [
+fn filter_rule(protocol: u8, open_ports: &[u16]) -> Vec<u8> {
+    let mut expressions = vec![
         compare(IPV4_DESTINATION, libc::NFT_CMP_EQ, &RESOLVER_IP.octets()),
         compare(IPV4_PROTOCOL, libc::NFT_CMP_EQ, &[protocol]),
-        compare(DESTINATION_PORT, libc::NFT_CMP_NEQ, &port.to_be_bytes()),
-        drop_packet(),
     ];
+    expressions.extend(open_ports.iter().map(|port| compare(DESTINATION_PORT, libc::NFT_CMP_NEQ, &port.to_be_bytes())));
+    expressions.push(drop_packet());
     new_rule(DNS_NFT_TABLE, FILTER_NFT_CHAIN, &expressions)
 }

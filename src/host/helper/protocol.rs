@@ -165,6 +165,8 @@ pub(crate) enum DnsRuleKind {
     DnatOfAllSources,
     /// Drops the packets to all other ports.
     CloseOthers,
+    /// Exempts the port of the read-only Docker API from that.
+    AcceptApi,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

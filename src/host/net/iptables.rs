@@ -105,7 +105,7 @@ fn arguments(call: IptablesCall) -> String {
 }
 
 fn table_of(rule: DnsRule) -> &'static str {
-    if rule.kind == DnsRuleKind::CloseOthers { "filter" } else { "nat" }
+    if matches!(rule.kind, DnsRuleKind::CloseOthers | DnsRuleKind::AcceptApi) { "filter" } else { "nat" }
 }
 
 /// The chain and the rule, as `iptables -S` prints them.
@@ -117,6 +117,7 @@ fn rule_text(DnsRule { kind, is_udp, port }: DnsRule) -> String {
         DnsRuleKind::Dnat => format!("OUTPUT ! -s 127.0.0.11/32 {dnat}"),
         DnsRuleKind::DnatOfAllSources => format!("OUTPUT {dnat}"),
         DnsRuleKind::CloseOthers => format!("INPUT {to_resolver} ! --dport {port} -j DROP"),
+        DnsRuleKind::AcceptApi => format!("INPUT {to_resolver} --dport {port} -j ACCEPT"),
     }
 }
 
@@ -131,7 +132,7 @@ fn parse_dns_rule(line: &str) -> Option<DnsRule> {
     let port = text.rsplit([' ', ':']).find_map(|word| word.parse().ok())?;
     let is_udp = text.contains(" -p udp ");
 
-    let kinds = [DnsRuleKind::Dnat, DnsRuleKind::DnatOfAllSources, DnsRuleKind::CloseOthers];
+    let kinds = [DnsRuleKind::Dnat, DnsRuleKind::DnatOfAllSources, DnsRuleKind::CloseOthers, DnsRuleKind::AcceptApi];
     kinds.into_iter().map(|kind| DnsRule { kind, is_udp, port }).find(|rule| rule_text(*rule) == text)
 }
 

@@ -16,6 +16,7 @@ use crate::host::storage::store::ENGINE_STATE;
 
 const LABELLED_NETWORKS_KEY: &str = "labelled_networks";
 const OWN_SERVICE_LABELS_KEY: &str = "own_service_labels";
+const API_READERS_KEY: &str = "api_readers";
 /// These two are followed by a container's id. Each value of the table must be a set of texts, or 0.8 cannot read it.
 const PLAIN_CONTAINER_PREFIX: &str = "plain/";
 const IMAGE_LABELS_PREFIX: &str = "image_labels/";
@@ -32,6 +33,8 @@ pub(crate) struct StoredLabels {
     pub(crate) plain_containers: BTreeMap<String, BTreeSet<String>>,
     /// The containers with settings among their labels, by id, each with the keys of those that are its image's.
     pub(crate) image_labels: BTreeMap<String, BTreeSet<String>>,
+    /// The ids of containers whose label `vxmesh.docker-api` is not their image's.
+    pub(crate) api_readers: BTreeSet<String>,
 }
 
 impl StoredLabels {
@@ -39,6 +42,7 @@ impl StoredLabels {
         let mut rows = BTreeMap::new();
         rows.insert(LABELLED_NETWORKS_KEY.to_owned(), self.networks);
         rows.insert(OWN_SERVICE_LABELS_KEY.to_owned(), self.own_service_labels);
+        rows.insert(API_READERS_KEY.to_owned(), self.api_readers);
         for (prefix, by_id) in
             [(PLAIN_CONTAINER_PREFIX, self.plain_containers), (IMAGE_LABELS_PREFIX, self.image_labels)]
         {
@@ -196,6 +200,8 @@ impl Control {
                 stored.networks = values;
             } else if key == OWN_SERVICE_LABELS_KEY {
                 stored.own_service_labels = values;
+            } else if key == API_READERS_KEY {
+                stored.api_readers = values;
             } else if let Some(id) = key.strip_prefix(PLAIN_CONTAINER_PREFIX) {
                 stored.plain_containers.insert(id.to_owned(), values);
             } else if let Some(id) = key.strip_prefix(IMAGE_LABELS_PREFIX) {

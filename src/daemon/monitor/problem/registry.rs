@@ -31,6 +31,7 @@ pub(crate) enum ProblemSource {
     Servers,
     Edge,
     Docker,
+    DockerReaders,
     Podman,
     /// A program that uses vxmesh as a library.
     Embedder,

@@ -89,6 +89,8 @@ pub struct DaemonShared {
     pub(in crate::daemon) engine_changed: Notify,
     /// Wakes the task that keeps names for connections, after the tables have changed.
     pub(in crate::daemon) names_changed: Notify,
+    /// Wakes the task that serves readers of Docker's API, after any host's endpoints may have changed.
+    pub(crate) endpoints_changed: Notify,
     /// Wakes the task that parks a hidden host's connections, after members have come or gone.
     pub(in crate::daemon) relays_changed: Notify,
     /// The connections that hidden hosts keep here.
@@ -345,6 +347,7 @@ impl DaemonShared {
             supervisor: Arc::default(),
             engine_changed: Notify::new(),
             names_changed: Notify::new(),
+            endpoints_changed: Notify::new(),
             relays_changed: Notify::new(),
             // The connections that hosts behind NAT keep open to this one, so that requests can reach them.
             parked: ParkedConnections::new(descriptors::inherited_limit()),

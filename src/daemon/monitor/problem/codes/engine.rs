@@ -203,6 +203,16 @@ problems! {
             "container {container} cannot answer on the published UDP ports of service {service}"
             Because "its replies leave through {way}"
             Do "{remedy}";
+        Host docker_api_unserved[container](why, remedy) after 5 s
+            unless docker_away | container_unplugged | container_undescribed =>
+            "container {container} cannot read Docker's API at 127.0.0.11:2375"
+            Because "{why}"
+            Do "{remedy}";
+        Host containers_unlisted[node](why, remedy) =>
+            "readers of Docker's API on this host may miss containers of host {node}"
+            So "a proxy may lack their routes"
+            Why "{why}"
+            Do "{remedy}";
         /// Reported only by versions up to 0.7.
         #[cfg(test)]
         Host label_of_podman[container](key) =>

@@ -1,0 +1,126 @@
+//! One reader's socket at 127.0.0.11, and the view that it is served.
+
+use std::collections::BTreeMap;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::tables::Id;
+
+use super::peers::{ANSWER_TIME_LIMIT, RemoteContainer};
+use super::server;
+use super::view::{NetworkSummary, ReaderView};
+use crate::daemon::endpoints::engine::readers::OwnNamespace;
+use crate::engine::docker::ids::DockerNetworkId;
+use crate::engine::docker::summary::{ConnectedNetwork, ContainerSummary, find_container};
+use crate::host::dns::{DOCKER_API_PORT, RESOLVER_IP};
+use crate::host::error::{Error, failed};
+use crate::host::sandbox::netns;
+use crate::host::thread_pools::blocking;
+
+/// A reader's networks, each with its name and id in this host's Docker. Every dockerd has another id for a network.
+pub(super) type ReaderNetworks<'a> = BTreeMap<Id, (&'a String, &'a DockerNetworkId)>;
+
+/// Dropping it closes the socket and its connections.
+pub(super) struct ReaderListener {
+    pub(super) namespace: OwnNamespace,
+    opened_at: Instant,
+    view: watch::Sender<Option<Arc<ReaderView>>>,
+    server: AbortHandle,
+}
+
+impl ReaderListener {
+    /// Starts to listen. Lists fail until the first [`ReaderListener::publish`].
+    pub(super) async fn open(namespace: OwnNamespace) -> Result<ReaderListener, Error> {
+        let OwnNamespace { sandbox, id, .. } = namespace.clone();
+        let socket = blocking(move || {
+            let gone = || Error::Failed("its network namespace was not found".to_owned());
+            netns::find(&sandbox, id)?
+                .ok_or_else(gone)?
+                .run(|| bind().map_err(failed("the daemon cannot listen there")))
+        });
+        let socket = tokio::net::TcpListener::from_std(socket.await?).map_err(failed("epoll refuses its socket"))?;
+
+        let (view, receiver) = watch::channel(None);
+        let server = tokio::spawn(server::serve(socket, receiver)).abort_handle();
+        Ok(ReaderListener { namespace, opened_at: Instant::now(), view, server })
+    }
+
+    pub(super) fn networks(&self) -> impl Iterator<Item = Id> {
+        self.namespace.networks.values().copied()
+    }
+
+    /// Whether the reader gets a view. The first one waits for this host's dockerd, and for a limited time until it
+    /// `is_complete`, since a proxy drops the routes that a list omits.
+    pub(super) fn is_ready(&self, has_listed_dockerd: bool, is_complete: bool) -> bool {
+        let has_waited = self.opened_at.elapsed() >= ANSWER_TIME_LIMIT;
+        self.view.borrow().is_some() || (has_listed_dockerd && (is_complete || has_waited))
+    }
+
+    /// Serves all `local` containers from now on, and those `remote` ones that share a network with the reader `id`.
+    pub(super) fn publish(
+        &self,
+        id: &str,
+        local: &[Arc<ContainerSummary>],
+        remote: &[RemoteContainer],
+        networks: Arc<[NetworkSummary]>,
+    ) {
+        // Without the reader's own inspection, the other hosts' containers would be missing.
+        let Some(reader) = find_container(local, id).filter(|reader| reader.details.is_running()) else { return };
+        let mut shared = ReaderNetworks::new();
+        for (name, connected) in &reader.networks {
+            if let Some(network) = self.namespace.networks.get(&connected.endpoint) {
+                shared.insert(*network, (name, &connected.id));
+            }
+        }
+
+        let view = ReaderView { containers: visible_containers(local, remote, &shared), networks };
+        if self.view.borrow().as_deref() != Some(&view) {
+            self.view.send_replace(Some(Arc::new(view)));
+        }
+    }
+}
+
+impl Drop for ReaderListener {
+    fn drop(&mut self) {
+        self.server.abort();
+    }
+}
+
+fn bind() -> std::io::Result<TcpListener> {
+    let socket = TcpListener::bind((RESOLVER_IP, DOCKER_API_PORT))?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+/// All `local` containers, and the `remote` ones on the `shared` networks. These have no other networks, because
+/// Traefik may pick any that it sees, and no published ports, which are another host's.
+pub(super) fn visible_containers(
+    local: &[Arc<ContainerSummary>],
+    remote: &[RemoteContainer],
+    shared: &ReaderNetworks<'_>,
+) -> Vec<Arc<ContainerSummary>> {
+    let mut containers = local.to_vec();
+    // Another host chooses its ids, and must not replace a container with that.
+    let mut ids = local.iter().map(|container| &container.details.id).into_set();
+
+    for RemoteContainer { details, endpoints } in remote {
+        let mut networks = BTreeMap::new();
+        for endpoint in endpoints {
+            let Some((name, id)) = shared.get(&endpoint.network) else { continue };
+            let addresses = endpoint.addresses.clone();
+            networks.insert((*name).clone(), ConnectedNetwork { id: (*id).clone(), endpoint: endpoint.id, addresses });
+        }
+
+        if let Some(network_mode) = networks.keys().next().cloned()
+            && ids.insert(&details.id)
+        {
+            let details = details.clone();
+            containers.push(Arc::new(ContainerSummary { details, network_mode, networks, ..Default::default() }));
+        }
+    }
+    containers
+}

@@ -1,0 +1,243 @@
+//! A read-only part of Docker's API for *readers*: containers with the label `vxmesh.docker-api=read-only`, such as
+//! Traefik. It has the containers of their own host, and those of other hosts on their networks.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `label` | who is a reader, and why a container is none |
+//! | `listener` | one reader's socket, and its view |
+//! | `server`, `request` | HTTP with a reader, and the calls that it may make |
+//! | `view` | what a reader sees, in Docker's JSON |
+//! | `peers` | asks other hosts for their containers |
+//! | `sharing` | answers them |
+//!
+//! One task owns all of this, and builds each reader's view anew when something has changed. Requests only read the
+//! view, so no reader can cause a call to dockerd or to another host.
+
+mod label;
+mod listener;
+mod peers;
+mod request;
+mod server;
+mod sharing;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use vxmesh_controlplane::compact::CollectBTree;
+
+use self::listener::ReaderListener;
+use self::peers::Peers;
+use self::sharing::Askers;
+use self::view::NetworkSummary;
+use super::container_records::ReaderLabel;
+use super::ids::{ContainerId, DockerNetworkId};
+use super::state::DockerDriver;
+use super::summary::ContainerSummary;
+use crate::daemon::ContainerMessage;
+use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
+use crate::daemon::monitor::supervisor::Job;
+use crate::engine::settings::READER_LABEL;
+use crate::host::error::Error;
+
+const READERS_JOB: Job = Job::new("docker-readers", "readers of Docker's API, such as Traefik, may have stale routes");
+/// Changes within this time share one round.
+const CHANGE_DELAY: Duration = Duration::from_millis(50);
+const LOOKUP_RETRY_PAUSE: Duration = Duration::from_secs(2);
+
+/// The host's networks, and the ids of those that were in use when dockerd was asked.
+type ListedNetworks = (Arc<[NetworkSummary]>, BTreeSet<DockerNetworkId>);
+
+struct Readers {
+    docker: Arc<DockerDriver>,
+    /// By the readers' ids.
+    listeners: BTreeMap<String, ReaderListener>,
+    peers: Peers,
+    askers: Askers,
+    /// Whether this host's containers have changed since the last round.
+    has_local_change: bool,
+    networks: Option<ListedNetworks>,
+    /// At most one task, so that a slow dockerd delays no round.
+    lookup: JoinSet<Option<ListedNetworks>>,
+}
+
+/// Serves readers and other hosts until the runtime shuts down.
+pub(super) async fn run(docker: Arc<DockerDriver>) {
+    let control = docker.control.clone();
+    let mut job = control.supervisor.runner(READERS_JOB);
+    let mut messages = control.subscribe_to_container_messages();
+    let mut readers = Readers {
+        docker: docker.clone(),
+        listeners: BTreeMap::new(),
+        peers: Peers::default(),
+        askers: Askers::default(),
+        has_local_change: false,
+        networks: None,
+        lookup: JoinSet::new(),
+    };
+
+    loop {
+        job.run(readers.refresh()).await;
+        loop {
+            tokio::select! {
+                () = job.pause() => break,
+                () = docker.summaries_changed.notified() => readers.has_local_change = true,
+                () = control.endpoints_changed.notified(), if !readers.listeners.is_empty() => {}
+                () = readers.peers.receive() => {}
+                Some(Ok(networks)) = readers.lookup.join_next() => readers.networks = networks.or(readers.networks),
+                Some(message) = messages.recv() => match message {
+                    ContainerMessage::Changed(peer) => readers.peers.note_change(&peer),
+                    ContainerMessage::Query(peer, query, reply) => {
+                        _ = reply.send(readers.askers.answer(&docker, peer, query));
+                    }
+                },
+            }
+            job.run_within(CHANGE_DELAY);
+        }
+    }
+}
+
+impl Readers {
+    /// One round: brings the listeners, their views, the other hosts and `status` up to date.
+    async fn refresh(&mut self) -> Result<(), Error> {
+        let control = self.docker.control.clone();
+        if std::mem::take(&mut self.has_local_change) {
+            self.askers.announce_changes(&self.docker);
+        }
+
+        let failures = self.sync_listeners().await;
+        self.peers.follow(&control, &self.listeners.values().flat_map(ReaderListener::networks).into_set());
+
+        let summaries = self.docker.summaries();
+        self.start_lookup(&summaries);
+        self.publish_views(&summaries);
+
+        let mut problems = self.unserved(&summaries, &failures);
+        problems.extend(self.peers.problems());
+        control.report_problems(ProblemSource::DockerReaders, problems);
+        Ok(())
+    }
+
+    /// Listens in the namespace of each reader, and in no other. Returns the failures, by the readers' ids. It needs
+    /// only what is stored, so it works before dockerd answers.
+    async fn sync_listeners(&mut self) -> BTreeMap<String, Error> {
+        let ids = self.docker.known().containers.ids_where(|record| record.reader_label == ReaderLabel::Own);
+        let ids = ids.iter().map(ContainerId::to_string).into_set();
+        let wanted = if ids.is_empty() { BTreeMap::new() } else { self.docker.control.own_namespaces(&ids) };
+        self.listeners.retain(|id, listener| wanted.get(id).is_some_and(|it| it.id == listener.namespace.id));
+
+        let mut failures = BTreeMap::new();
+        for (id, namespace) in wanted {
+            if let Some(listener) = self.listeners.get_mut(&id) {
+                listener.namespace = namespace;
+                continue;
+            }
+            match ReaderListener::open(namespace).await {
+                Ok(listener) => _ = self.listeners.insert(id, listener),
+                Err(e) => _ = failures.insert(id, e),
+            }
+        }
+
+        self.docker.control.exempt_docker_api_in(self.listeners.values().map(|it| it.namespace.id).into_set());
+        failures
+    }
+
+    /// Asks dockerd for what the summaries lack: whose a new label is, and for readers the details of a new network.
+    fn start_lookup(&mut self, summaries: &[Arc<ContainerSummary>]) {
+        let unchecked = self.docker.known().containers.ids_where(|record| label::unchecked_image(record).is_some());
+        let in_use = || summaries.iter().flat_map(|it| it.networks.values()).map(|network| &network.id);
+        let has_all_networks = self.listeners.is_empty()
+            || self.networks.as_ref().is_some_and(|(_, asked_for)| in_use().all(|id| asked_for.contains(id)));
+        if !self.lookup.is_empty() || (unchecked.is_empty() && has_all_networks) {
+            return;
+        }
+
+        let wanted_networks = (!has_all_networks).then(|| in_use().cloned().into_set());
+        self.lookup.spawn(look_up(self.docker.clone(), unchecked, wanted_networks));
+    }
+
+    fn publish_views(&mut self, summaries: &[Arc<ContainerSummary>]) {
+        let has_listed_dockerd = {
+            let containers = &self.docker.known().containers;
+            containers.are_summarized && containers.are_listed()
+        };
+        let is_complete = self.networks.is_some() && self.peers.have_answered();
+        let ready: Vec<_> =
+            self.listeners.iter().filter(|(_, it)| it.is_ready(has_listed_dockerd, is_complete)).collect();
+        if ready.is_empty() {
+            return;
+        }
+
+        let local: Vec<_> = summaries.iter().map(|summary| self.without_lost_endpoints(summary)).collect();
+        let remote = self.docker.control.read_node(|node, _| self.peers.containers(node));
+        let networks = self.networks.as_ref().map(|(listed, _)| listed.clone()).unwrap_or_default();
+        for (id, listener) in ready {
+            listener.publish(id, &local, &remote, networks.clone());
+        }
+    }
+
+    /// A local container without the endpoints that the tables have lost. No event tells of that while dockerd is away,
+    /// and the next container may get the address.
+    fn without_lost_endpoints(&self, summary: &Arc<ContainerSummary>) -> Arc<ContainerSummary> {
+        let mut kept = summary.clone();
+        for (name, network) in &summary.networks {
+            let is_in_tables =
+                self.docker.control.read_node(|node, _| node.attachments.contains_key(&network.endpoint));
+            if !is_in_tables && self.docker.find_network(&network.id).is_some() {
+                Arc::make_mut(&mut kept).networks.remove(name);
+            }
+        }
+        kept
+    }
+
+    /// The problems of the running containers that have the label, but no listener.
+    fn unserved(&self, summaries: &[Arc<ContainerSummary>], failures: &BTreeMap<String, Error>) -> Vec<ActiveProblem> {
+        let mut problems = Vec::new();
+        for container in summaries {
+            let details = &container.details;
+            if !details.is_running() || !details.labels.contains_key(READER_LABEL) {
+                continue;
+            }
+            if let Some(why) = failures.get(&details.id) {
+                let remedy = "stop any program that listens on that port in the container";
+                problems.push(codes::docker_api_unserved(&details.name, why, remedy));
+                continue;
+            }
+
+            let label = self.docker.known().containers.get(&ContainerId::new(&details.id)).map(|it| it.reader_label);
+            let is_served = |id: &str| self.listeners.contains_key(id);
+            problems.extend(label::why_unserved(container, label.unwrap_or_default(), summaries, is_served));
+        }
+        problems
+    }
+}
+
+/// Checks the labels of the `unchecked` containers, and lists the networks if some are wanted. After a failure, it
+/// pauses before it returns, since the next round would ask again at once.
+async fn look_up(
+    docker: Arc<DockerDriver>,
+    unchecked: Vec<ContainerId>,
+    wanted_networks: Option<BTreeSet<DockerNetworkId>>,
+) -> Option<ListedNetworks> {
+    let mut failure = None;
+    for id in &unchecked {
+        failure = docker.check_reader_label(id).await.err().or(failure);
+    }
+
+    if let Some(wanted) = wanted_networks {
+        match docker.api.get::<Vec<NetworkSummary>>("/networks").await {
+            Ok(listed) => return Some((listed.into(), wanted)),
+            Err(e) => failure = Some(e),
+        }
+    }
+    if let Some(e) = failure {
+        tracing::debug!("cannot ask dockerd about a reader's image or networks: {e}");
+        sleep(LOOKUP_RETRY_PAUSE).await;
+    }
+    None
+}

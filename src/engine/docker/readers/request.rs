@@ -1,0 +1,189 @@
+//! The calls of Docker's API that a reader may make.
+//!
+//! The fuzz target `docker_reader` compiles this file, so it imports nothing of vxmesh.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+const SERVED_CALLS: &str = "vxmesh serves only a read-only part of Docker's API here: GET /_ping, /version, \
+    /containers/json, /containers/ID/json, /networks and /events";
+/// Each value is compared with each container.
+const MAX_FILTER_VALUES: usize = 64;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ReaderCall {
+    Ping,
+    Version,
+    List(ListFilter),
+    /// With an id or a name.
+    Inspect(String),
+    Networks,
+    Events,
+}
+
+/// The HTTP status, and the message.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct RefusedCall(pub(super) u16, pub(super) String);
+
+/// A container must have all `labels`, and match one value of each other list that is not empty.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ListFilter {
+    pub(super) with_stopped: bool,
+    /// `KEY` or `KEY=VALUE`.
+    pub(super) labels: Vec<String>,
+    /// Their beginnings.
+    pub(super) ids: Vec<String>,
+    pub(super) names: Vec<NamePattern>,
+    pub(super) states: Vec<String>,
+    /// `none` for a container without a check.
+    pub(super) healths: Vec<String>,
+    /// Names, or the beginnings of ids.
+    pub(super) networks: Vec<String>,
+}
+
+/// The part of Docker's regular expressions that is plain text, with optional anchors.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct NamePattern {
+    text: String,
+    is_at_start: bool,
+    is_at_end: bool,
+}
+
+/// Docker reads both forms.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum FilterValues {
+    Set(BTreeMap<String, IgnoredAny>),
+    List(Vec<String>),
+}
+
+impl ReaderCall {
+    /// `query` has the decoded parameters.
+    pub(super) fn parse(method: &str, path: &str, query: &BTreeMap<String, String>) -> Result<ReaderCall, RefusedCall> {
+        let mut route: Vec<&str> = path.split('/').skip(1).collect();
+        if route.first().is_some_and(|first| is_api_version(first)) {
+            route.remove(0);
+        }
+
+        match (method, &route[..]) {
+            ("GET" | "HEAD", ["_ping"]) => Ok(ReaderCall::Ping),
+            ("GET", ["version"]) => Ok(ReaderCall::Version),
+            ("GET", ["containers", "json"]) => ListFilter::parse(query).map(ReaderCall::List),
+            ("GET", ["containers", named, "json"]) if !named.is_empty() => Ok(ReaderCall::Inspect((*named).to_owned())),
+            ("GET", ["networks"]) => match filters(query)?.keys().next() {
+                Some(key) => Err(unsupported(&format!("the filter {key:?} for networks"))),
+                None => Ok(ReaderCall::Networks),
+            },
+            ("GET", ["events"]) => check_events_query(query).map(|()| ReaderCall::Events),
+            ("GET" | "HEAD", _) => Err(RefusedCall(404, SERVED_CALLS.to_owned())),
+            _ => Err(RefusedCall(403, SERVED_CALLS.to_owned())),
+        }
+    }
+}
+
+fn is_api_version(segment: &str) -> bool {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    segment.strip_prefix('v').is_some_and(is_number)
+}
+
+impl ListFilter {
+    fn parse(query: &BTreeMap<String, String>) -> Result<ListFilter, RefusedCall> {
+        refuse_parameters(query, &["limit", "size", "since", "before"])?;
+        let mut filter = ListFilter { with_stopped: is_set(query, "all"), ..ListFilter::default() };
+
+        for (key, values) in filters(query)? {
+            match key.as_str() {
+                "label" => filter.labels = values,
+                "id" => filter.ids = values,
+                "name" => filter.names = values.iter().map(|it| NamePattern::parse(it)).collect::<Result<_, _>>()?,
+                "status" => filter.states = values,
+                "health" => filter.healths = values,
+                "network" => filter.networks = values,
+                _ => {
+                    let served = "label, id, name, status, health or network";
+                    return Err(RefusedCall(400, format!("vxmesh does not support the filter {key:?}: use {served}")));
+                }
+            }
+        }
+        filter.with_stopped |= !filter.states.is_empty();
+        Ok(filter)
+    }
+}
+
+impl NamePattern {
+    fn parse(pattern: &str) -> Result<NamePattern, RefusedCall> {
+        let text = pattern.strip_prefix('^').unwrap_or(pattern);
+        let text = text.strip_suffix('$').unwrap_or(text);
+        if text.contains(|c: char| !c.is_ascii_alphanumeric() && !"/_.-".contains(c)) {
+            return Err(unsupported(&format!("the regular expression {pattern:?}, only plain text with ^ and $")));
+        }
+        Ok(NamePattern {
+            text: text.to_owned(),
+            is_at_start: pattern.starts_with('^'),
+            is_at_end: pattern.ends_with('$'),
+        })
+    }
+
+    /// As with Docker, the pattern may have the slash that the API puts before a name.
+    pub(super) fn matches(&self, name: &str) -> bool {
+        let (text, is_at_start) = self.text.strip_prefix('/').map_or((&*self.text, self.is_at_start), |it| (it, true));
+        match (is_at_start, self.is_at_end) {
+            (true, true) => name == text,
+            (true, false) => name.starts_with(text),
+            (false, true) => name.ends_with(text),
+            (false, false) => name.contains(text),
+        }
+    }
+}
+
+/// All events are about containers, and none is kept.
+fn check_events_query(query: &BTreeMap<String, String>) -> Result<(), RefusedCall> {
+    refuse_parameters(query, &["since", "until"])?;
+    let is_served = |key: &str, values: &[String]| key == "type" && values.iter().any(|value| value == "container");
+    match filters(query)?.iter().find(|(key, values)| !is_served(key, values)) {
+        Some((key, _)) => Err(unsupported(&format!("the filter {key:?} for events, except as type=container"))),
+        None => Ok(()),
+    }
+}
+
+/// The values of the parameter `filters`, by their keys. A key without values is left out.
+fn filters(query: &BTreeMap<String, String>) -> Result<BTreeMap<String, Vec<String>>, RefusedCall> {
+    let Some(json) = query.get("filters").filter(|json| !json.is_empty()) else { return Ok(BTreeMap::new()) };
+    let parsed: BTreeMap<String, FilterValues> = serde_json::from_slice(json.as_bytes())
+        .map_err(|e| RefusedCall(400, format!("the parameter \"filters\" is invalid: {e}")))?;
+
+    let mut filters = BTreeMap::new();
+    for (key, values) in parsed {
+        let values = match values {
+            FilterValues::Set(set) => set.into_keys().collect(),
+            FilterValues::List(list) => list,
+        };
+        if values.len() > MAX_FILTER_VALUES {
+            return Err(unsupported(&format!("more than {MAX_FILTER_VALUES} values for the filter {key:?}")));
+        }
+        if !values.is_empty() {
+            filters.insert(key, values);
+        }
+    }
+    Ok(filters)
+}
+
+/// Ignoring a parameter would give a wrong answer in silence.
+fn refuse_parameters(query: &BTreeMap<String, String>, names: &[&str]) -> Result<(), RefusedCall> {
+    match names.iter().find(|name| is_set(query, name)) {
+        Some(name) => Err(unsupported(&format!("the parameter {name:?}"))),
+        None => Ok(()),
+    }
+}
+
+/// Clients also send the values that mean "no" or "no limit".
+fn is_set(query: &BTreeMap<String, String>, name: &str) -> bool {
+    let is_unset = |value: &String| ["", "0", "-1", "no", "false", "none"].contains(&value.to_lowercase().as_str());
+    query.get(name).is_some_and(|value| !is_unset(value))
+}
+
+fn unsupported(what: &str) -> RefusedCall {
+    RefusedCall(400, format!("vxmesh does not support {what}"))
+}
