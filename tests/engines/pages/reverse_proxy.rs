@@ -1,4 +1,4 @@
-//! docs/engines/reverse-proxy.md, with the real Traefik, Caddy and nginx.
+//! docs/engines/reverse-proxy.md, with the real Traefik, Caddy, nginx and Prometheus.
 
 mod long {
     use std::collections::BTreeSet;
@@ -13,16 +13,17 @@ mod long {
     const TRAEFIK: &str = "/usr/local/lib/vxmesh-tests/traefik/bin/traefik";
     const CADDY: &str = "/usr/local/lib/vxmesh-tests/caddy";
     const NGINX: &str = "/usr/local/lib/vxmesh-tests/nginx";
+    const PROMETHEUS: &str = "/usr/local/lib/vxmesh-tests/prometheus";
     /// The address of [`Underlay::run`].
     const CLIENT: &str = "192.0.2.254";
 
     /// The page's images. nginx answers with its container's name and the header `X-Forwarded-For`. Docker would take
-    /// minutes to compress Traefik and Caddy, so the test mounts these programs.
+    /// minutes to compress the others, so the test mounts these programs.
     const IMAGES: &str = r#"
 mkdir /run/image; cd /run/image
 docker export $(docker create busybox) | tar -x
 cp "$NGINX" bin/nginx
-cp --parents --dereference $(ldd "$NGINX" "$CADDY" | grep -o '/[^ ]* ') .
+cp --parents --dereference $(ldd "$NGINX" "$CADDY" "$PROMETHEUS" | grep -o '/[^ ]* ') .
 mkdir -p var/lib/nginx etc/nginx/conf.d
 echo root:x:0:0::/: >etc/passwd; echo root:x:0: >etc/group
 echo 'user root; daemon off; pid /pid; error_log stderr; events {}
@@ -34,6 +35,7 @@ base=$(docker create nginx:1.28-alpine)
 docker commit --change 'CMD ["web", "6379"]' $base redis
 docker commit --change 'ENTRYPOINT ["/traefik"]' $base traefik:v3.7
 docker commit --change 'CMD ["/caddy", "run", "--config", "/etc/caddy/Caddyfile"]' $base caddy:2
+docker commit --change 'CMD ["/prometheus", "--config.file=/etc/prometheus/prometheus.yml"]' $base prom/prometheus
 "#;
 
     /// What the server behind `proxy` answers to a client that asks for a site: its name, and the client's address.
@@ -62,13 +64,22 @@ docker commit --change 'CMD ["/caddy", "run", "--config", "/etc/caddy/Caddyfile"
     #[ignore = "tests/long runs it"]
     fn proxies_reach_projects_on_both_hosts_and_follow_one_that_moves() {
         need!(engines::can_run().and_then(|()| engines::has_compose()));
-        need!([TRAEFIK, CADDY, NGINX].into_iter().try_for_each(support::installed));
-        let with_traefik = format!("volumes:\n      - {TRAEFIK}:/traefik:ro");
+        need!([TRAEFIK, CADDY, NGINX, PROMETHEUS].into_iter().try_for_each(support::installed));
+        let (ports, routes) = (r#"ports: ["80:80"]"#, "- ./routes:/routes:ro");
+        let first_traefik = format!("{ports}\n    volumes: [{TRAEFIK}:/traefik:ro]");
+        let second_traefik = format!("{routes}\n      - {TRAEFIK}:/traefik:ro");
         let with_caddy = format!("--name caddy -v {CADDY}:/caddy:ro");
-        let replaced = [("volumes:", &*with_traefik), ("--name caddy", &*with_caddy)];
+        let with_prometheus = format!("--name prometheus -v {PROMETHEUS}:/prometheus:ro");
+        let replaced = [
+            (ports, &*first_traefik),
+            (routes, &*second_traefik),
+            ("--name caddy", &*with_caddy),
+            ("--name prometheus", &*with_prometheus),
+        ];
         let mut page = Reader::open("docs/engines/reverse-proxy.md", &replaced);
         let underlay = &Underlay::new();
-        let [a, b] = &compose_hosts(underlay, |host| _ = host.run(&format!("NGINX={NGINX} CADDY={CADDY}{IMAGES}")));
+        let add_images = format!("NGINX={NGINX} CADDY={CADDY} PROMETHEUS={PROMETHEUS}{IMAGES}");
+        let [a, b] = &compose_hosts(underlay, |host| _ = host.run(&add_images));
         page.make_cluster([a, b]);
         page.run(a);
         for host in [a, b] {
@@ -90,7 +101,6 @@ docker commit --change 'CMD ["/caddy", "run", "--config", "/etc/caddy/Caddyfile"
         leads_to(underlay, "192.0.2.1", "wiki", &server(a, "wiki"));
 
         route_to_replicas(&mut page, underlay, [a, b]);
-        use_labels(&mut page, underlay, a);
         answer_on_every_host(&mut page, underlay, [a, b]);
 
         // Caddy and nginx.
@@ -104,14 +114,40 @@ docker commit --change 'CMD ["/caddy", "run", "--config", "/etc/caddy/Caddyfile"
         for proxy in proxies {
             leads_to(underlay, proxy, "wiki", &server(b, "wiki"));
         }
+
+        page.run(a);
+        let targets = "curl --silent http://192.0.2.1:9091/api/v1/targets?state=active || true";
+        wait_until("Prometheus has each front container once", || {
+            let found = underlay.run(targets);
+            let count = |project: &str| found.matches(&format!(r#""container":"{project}-{project}-1""#)).count();
+            ["wiki", "blog", "shop", "traefik"].map(count) == [1, 1, 2, 0]
+        });
+        eventually(a, "vxmesh status --cluster --check");
     }
 
     fn route_to_replicas(page: &mut Reader, underlay: &Underlay, [a, b]: [&Host; 2]) {
+        page.run_on_each([a, b]);
+        await_both_replicas(underlay, [a, b]);
+
+        // What the page says of two rules for one router, and of a new router.
+        let edit = |host: &Host, script: &str| {
+            host.run(&format!("cd ~/shop; sed -i '{script}' compose.yml; docker compose up -d"))
+        };
+        edit(b, "s/shop.example/store.example/");
+        leads_to(underlay, "192.0.2.1", "shop", "404");
+        edit(b, "s/routers.shop/routers.store/");
+        for site in ["shop", "store"] {
+            leads_to(underlay, "192.0.2.1", site, &server(b, "shop"));
+        }
+        edit(b, "s/store/shop/g");
+
         page.run(a);
         page.run_on_each([a, b]);
-        page.run(a);
+        await_both_replicas(underlay, [a, b]);
+    }
 
-        // Traefik opens a further connection only while the others are busy.
+    fn await_both_replicas(underlay: &Underlay, [a, b]: [&Host; 2]) {
+        // Traefik opens a further connection to a virtual IP only while the others are busy.
         let requests = "curl --silent --max-time 5 --parallel --parallel-immediate --header 'Host: shop.example.com' \
             'http://192.0.2.1/[1-20]' || true";
         let mut unseen = BTreeSet::from([server(a, "shop"), server(b, "shop")]);
@@ -122,30 +158,22 @@ docker commit --change 'CMD ["/caddy", "run", "--config", "/etc/caddy/Caddyfile"
         });
     }
 
-    /// First with a rule and without its own network, so that the container needs the label for its port.
-    fn use_labels(page: &mut Reader, underlay: &Underlay, host: &Host) {
-        let labels = page.next();
-        let with_rule = labels.replace("labels:", "networks: !override [proxy]\n    labels:\n      vxmesh.allow: any");
-        let lines_without_port: Vec<&str> = with_rule.lines().filter(|line| !line.contains("server.port")).collect();
-        host.run(&lines_without_port.join("\n"));
-        eventually(host, "docker logs traefik-traefik-1 2>&1 | grep 'port is missing'");
-
-        for block in [with_rule, labels] {
-            host.run(&block);
-            leads_to(underlay, "192.0.2.1", "news", &server(host, "blog"));
-        }
-    }
-
     fn answer_on_every_host(page: &mut Reader, underlay: &Underlay, [a, b]: [&Host; 2]) {
+        page.run_on_each([a, b]);
         page.run(a);
-        for host in [a, b] {
-            leads_to(underlay, &host.address(), "blog", &format!("{} {CLIENT}", server(a, "blog")));
-            leads_to(underlay, &host.address(), "news", &server(a, "blog"));
-        }
-
+        page.run(b);
+        eventually(a, "vxmesh service ls | grep 443/udp");
         a.compile_server();
         a.run("/run/serve 9090 >/dev/null 2>&1 &");
-        page.run(a);
-        leads_to(underlay, &b.address(), "admin", "host-1");
+        page.run_on_each([a, b]);
+
+        // Each host takes the two Traefiks in turn.
+        for host in [a, b] {
+            for (site, server) in [("blog", format!("{} {CLIENT}", server(a, "blog"))), ("admin", "host-1".to_owned())]
+            {
+                let is_right = |_| fetch(underlay, &host.address(), site).starts_with(&server);
+                wait_until(&format!("both Traefiks lead to {site}"), || (0..6).all(is_right));
+            }
+        }
     }
 }
