@@ -119,7 +119,8 @@ docker commit --change 'CMD ["/prometheus", "--config.file=/etc/prometheus/prome
         let targets = "curl --silent http://192.0.2.1:9091/api/v1/targets?state=active || true";
         wait_until("Prometheus has each front container once", || {
             let found = underlay.run(targets);
-            let count = |project: &str| found.matches(&format!(r#""container":"{project}-{project}-1""#)).count();
+            let count =
+                |project: &str| found.matches(&format!(r#""labels":{{"container":"{project}-{project}-1""#)).count();
             ["wiki", "blog", "shop", "traefik"].map(count) == [1, 1, 2, 0]
         });
         eventually(a, "vxmesh status --cluster --check");

@@ -56,7 +56,8 @@ fn start_traefik(host: &Host) {
 /// The first words of the answers to twelve requests at the first host, each on a new connection. A replica answers
 /// with its name, and Traefik with `404`, `Bad`, `Gateway` or `no`.
 fn answers(underlay: &Underlay) -> BTreeSet<String> {
-    let printed = underlay.run("for _ in $(seq 12); do curl --silent --max-time 3 http://192.0.2.1/; echo; done");
+    let request = "curl --silent --max-time 3 http://192.0.2.1/ || true";
+    let printed = underlay.run(&format!("for _ in $(seq 12); do {request}; echo; done"));
     printed.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
 }
 
