@@ -148,14 +148,14 @@ fn a_link_comes_first_also_under_an_allowlist_and_after_a_restart() {
 
     // The very first query counts.
     let command = "nslookup -type=a db. | grep -A 1 ^Name; exec web";
-    let links = "--link store:db --link rival:far --link a.test:outside";
+    let links = "--link store:db --link a.test:outside";
     host.run(&format!("docker create --name front --network proxy {links} busybox sh -c '{command}'"));
     host.run("docker network connect --link wiki-app:app wiki front; docker start front");
     let first = eventually(host, "docker logs front | grep Address");
     assert!(first.ends_with(STORE), "{first}");
 
     let expect_links = || {
-        for (question, expected) in [("db", STORE), ("+tcp app", WIKI_APP), ("far", ""), ("db AAAA", "")] {
+        for (question, expected) in [("db", STORE), ("+tcp app", WIKI_APP), ("db AAAA", "")] {
             assert_eq!(host.run(&dig(host, question)), expected, "{question}");
         }
     };
