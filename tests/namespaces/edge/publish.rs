@@ -1,6 +1,5 @@
 //! The ways to publish a port.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
@@ -174,11 +173,10 @@ fn a_server_that_misses_one_family_of_its_published_port_is_a_problem() {
     wait_named(host, CODE, &[&format!("container {}", single.name()), "0.0.0.0:5300:53/udp"]);
     assert_eq!(host.problems().len(), 2, "{:?}", host.problems());
 
-    let switch_off_ipv6 =
-        |value| host.ns.enter(|| fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", value)).unwrap();
-    switch_off_ipv6("1");
+    // Loopback and link-local addresses bring no clients.
+    host.ns.ip(&format!("-6 address flush dev {UNDERLAY} scope global"));
     wait_over(host, &of_service);
-    switch_off_ipv6("0");
+    host.ns.address(&format!("{}/64", addresses(1)[1]), UNDERLAY);
     let of_service = wait_named(host, CODE, &["service shop"]);
 
     let _by_ipv6 = single.bind(|| UdpSocket::bind("[fd01::53]:53"));

@@ -13,6 +13,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{Id, InterfaceAddress, ListenSocket, PublishedPortState};
 use vxmesh_datapath::core::edge::message::{EdgeBacklog, EdgeOrder, EdgeQuotaOwner, EdgeQuotaReached, EdgeReport};
 use vxmesh_datapath::core::edge::{EDGE_V4, EDGE_V6, FLOWS_V4, FLOWS_V6};
+use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::plan::{IngressTarget, PortId};
 use vxmesh_datapath::core::shard::ShardId;
 use vxmesh_datapath::core::stats::drops::DropReason;
@@ -167,7 +168,8 @@ impl EdgeSupervisor {
         let egress_problem = self.reconcile_egress_and_ports(edge, &addresses, &port_states, suspended);
         edge.addresses = addresses.ok();
 
-        let other_family = self.find_other_family_ports(edge.addresses.as_ref(), &port_states);
+        let reachable = self.record_reachable_families(edge.addresses.as_ref());
+        let other_family = self.find_other_family_ports(&reachable, &port_states);
         let mut problems = edge.collect_problems(egress_problem, &port_states);
         problems.extend(other_family.problems(&self.shared.lock().node.tables));
         self.shared.report_problems(ProblemSource::Edge, problems);
@@ -177,17 +179,20 @@ impl EdgeSupervisor {
         *locked(&self.last_status) = status;
     }
 
+    /// Tells the other components in which families this host has clients. Returns the addresses that those call.
+    fn record_reachable_families(&self, addresses: Option<&OwnAddresses>) -> Vec<IpAddr> {
+        let Some(addresses) = addresses else { return Vec::new() };
+        let mut state = self.shared.lock();
+        let reachable = addresses.reachable(&state.underlay.interface);
+        state.reachable_families = reachable.iter().copied().map(IpFamily::of).into_set();
+        reachable
+    }
+
     /// Finds the ports whose containers lack a family in which this host has clients. The ports that an engine forwards
     /// itself do not count.
-    fn find_other_family_ports(
-        &self,
-        addresses: Option<&OwnAddresses>,
-        port_states: &[PublishedPortState],
-    ) -> OtherFamilyPorts {
-        let Some(addresses) = addresses else { return OtherFamilyPorts::default() };
-        let reachable = addresses.reachable(&self.shared.lock().underlay.interface);
+    fn find_other_family_ports(&self, reachable: &[IpAddr], port_states: &[PublishedPortState]) -> OtherFamilyPorts {
         let by_engine = self.shared.published_by_engine();
-        OtherFamilyPorts::find(port_states.iter().filter(|state| !by_engine.contains(&state.owner)), &reachable)
+        OtherFamilyPorts::find(port_states.iter().filter(|state| !by_engine.contains(&state.owner)), reachable)
     }
 
     /// The notes of `status` on clients of an address family that containers lack.

@@ -174,7 +174,7 @@ impl SandboxVisitor {
         all.retain(|id, needs| !needs.is_empty() || known.contains_key(id));
         known.retain(|id, _| all.contains_key(id));
 
-        let open = OpenTargets::of(self.shared.plan.load_full());
+        let open = OpenTargets::of(self.shared.plan.load_full(), self.shared.lock().reachable_families.clone());
         for (id, needs) in all {
             let sandbox = known.entry(id).or_default();
             if sandbox.needs != needs {

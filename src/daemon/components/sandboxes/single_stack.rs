@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{Bind, EndpointRecord, Protocol, Published, Tables, listed};
+use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::plan::Plan;
 use vxmesh_datapath::wire::vxlan::Vni;
 
@@ -39,13 +40,14 @@ pub(super) struct ServedPort {
 /// Where the sockets that this host has open for published ports lead: a container or a virtual IP, and whether by UDP.
 pub(super) struct OpenTargets {
     plan: Arc<Plan>,
+    reachable_families: BTreeSet<IpFamily>,
     /// Collected at the first use: most hosts have no dual-stack container, and some have thousands of ports.
     targets: OnceCell<BTreeSet<(Vni, SocketAddr, bool)>>,
 }
 
 impl OpenTargets {
-    pub(super) fn of(plan: Arc<Plan>) -> OpenTargets {
-        OpenTargets { plan, targets: OnceCell::new() }
+    pub(super) fn of(plan: Arc<Plan>, reachable_families: BTreeSet<IpFamily>) -> OpenTargets {
+        OpenTargets { plan, reachable_families, targets: OnceCell::new() }
     }
 
     /// Whether `port` takes clients to `endpoint` by way of `to`, which is on the network `vni`.
@@ -56,8 +58,8 @@ impl OpenTargets {
             Some(Bind::Address(ip)) if ip.is_ipv4() != to.is_ipv4() => false,
             // Another host may have the address. Its clients enter by the network with the default route.
             Some(Bind::Address(ip)) if !ip.is_unspecified() && !ip.is_loopback() && endpoint.default_route => true,
-            // A host that has switched a family off still opens sockets in it, but they get no clients.
-            _ if self.plan.host_addresses().all(|own| own.is_ipv4() != to.is_ipv4()) => false,
+            // A host opens sockets in both families, also if it has no address at which to call them.
+            None if !self.reachable_families.contains(&IpFamily::of(to)) => false,
             _ => targets.contains(&(vni, SocketAddr::new(to, port.target), port.protocol == Protocol::Udp)),
         }
     }

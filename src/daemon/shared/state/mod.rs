@@ -35,6 +35,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::{Attachment, NamespaceId, NodeState};
 use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, Tables};
 use vxmesh_datapath::core::Now;
+use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::plan::{Plan, PortId};
 use vxmesh_datapath::core::uplink::UplinkMode;
 use vxmesh_datapath::workers::{Dataplane, NoWaiting};
@@ -134,6 +135,8 @@ pub(in crate::daemon) struct DaemonState {
     pub(in crate::daemon) engine_ports: EnginePorts,
     /// The names of the containers that see IPv6 clients as the gateway of Docker's bridge, by one endpoint of each.
     pub(in crate::daemon) containers_with_hidden_clients: BTreeMap<Id, String>,
+    /// The address families in which other machines can call this host.
+    pub(in crate::daemon) reachable_families: BTreeSet<IpFamily>,
     /// What differs in Docker from what should be, and does too little harm to be a problem.
     pub(in crate::daemon) docker_notes: Vec<String>,
     /// `log-level`, as of the last SIGHUP.
@@ -182,6 +185,7 @@ impl DaemonState {
             allow_privileged_ports: options.allow_privileged_ports.clone(),
             engine_ports,
             containers_with_hidden_clients: BTreeMap::new(),
+            reachable_families: BTreeSet::new(),
             docker_notes: Vec::new(),
             log_level: options.log_level,
             uplink: options.uplink,

@@ -230,11 +230,6 @@ impl Plan {
         self.egress.iter().flat_map(|egress| egress.entrances.values().copied())
     }
 
-    /// The addresses of this host's interfaces. None without egress.
-    pub fn host_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.egress.iter().flat_map(|egress| egress.rules.own.iter().copied())
-    }
-
     /// The network with this VNI, if it has an endpoint here.
     pub fn network(&self, vni: Vni) -> Option<&NetworkPlan> {
         self.networks.get(&vni).map(|n| &**n)

@@ -51,7 +51,8 @@ problems! {
             Because "the server in {containers} does not listen on {family}"
             So "clients with both address families fail too, instead of falling back"
             Do "make the server listen on {wildcard} as well"
-            Or "close the port to {family} by publishing it as {example}";
+            Or "close the port to {family} by publishing it as {example}, or under Podman and CNI at one of the host's \
+                addresses";
         Host host_interface_missing(why) => "programs on this host cannot reach containers"
             Why "{why}";
         Host host_routes_failed(why) => "programs on this host cannot reach some containers"
