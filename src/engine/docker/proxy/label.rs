@@ -70,13 +70,18 @@ fn one(entry: &str) -> Option<Published> {
         Some((address, published)) => (Some(Bind::from_mapping(address)?), published),
         None => (None, outside),
     };
-    // As the name of an interface that no host has, it would leave the port closed in silence.
-    if matches!(&bind, Some(Bind::Interface(name)) if name.eq_ignore_ascii_case("localhost")) {
+    if matches!(&bind, Some(Bind::Interface(name)) if is_mistyped_address(name)) {
         return None;
     }
 
     let port = Published::new(Some(port_number(published)?), port_number(target)?, Protocol::named(protocol)?);
     Some(Published { bind, ..port })
+}
+
+/// Whether a valid name of an interface was meant as an address. No host has it, so the port would stay closed in
+/// silence.
+fn is_mistyped_address(name: &str) -> bool {
+    name.eq_ignore_ascii_case("localhost") || !name.contains(|c: char| c.is_ascii_alphabetic())
 }
 
 fn port_number(text: &str) -> Option<u16> {
@@ -112,8 +117,16 @@ mod tests {
     }
 
     #[test]
+    fn a_mistyped_address_is_no_interface() {
+        for text in ["localhost:80:80", "127.0.0.256:80:80", "8010:8011:80"] {
+            assert_eq!(published(text), None, "{text:?}");
+        }
+        assert!(published("eth0.100:80:80").is_some());
+    }
+
+    #[test]
     fn other_text_has_no_ports() {
-        for text in ["", "80", "0:80", "80:0", "80:65536", "80:80/icmp", "80:80,", "a:b", "localhost:80:80"] {
+        for text in ["", "80", "0:80", "80:0", "80:65536", "80:80/icmp", "80:80,", "a:b"] {
             assert_eq!(published(text), None, "{text:?}");
         }
     }
