@@ -40,8 +40,7 @@ impl DockerDriver {
         let mut joined: Vec<_> = container.network_settings.networks.iter().collect();
         joined.retain(|(_, settings)| container.state.running && !settings.endpoint.is_empty());
 
-        let is_internal = |network| self.known().is_internal.get(network) == Some(&true);
-        joined.order_by_key(|&(name, settings)| rank(name, settings, is_internal(&settings.network)));
+        joined.order_by_key(|&(name, settings)| rank(name, settings, self.is_internal(&settings.network)));
 
         let mut networks = Vec::new();
         for (name, settings) in joined {
@@ -63,6 +62,13 @@ impl DockerDriver {
         });
         let name = container.name.trim_start_matches('/').to_owned();
         self.control.engine_names().describe(EngineContainer { id: container.id.to_string(), name, service, networks });
+    }
+
+    /// Whether a network is known to be internal: from dockerd's list, or else from the cluster's record.
+    fn is_internal(&self, network: &DockerNetworkId) -> bool {
+        let listed = self.known().is_internal.get(network).copied();
+        let record = || self.control.known_network(&self.find_network(network)?);
+        listed.unwrap_or_else(|| record().is_some_and(|record| record.internal))
     }
 
     /// Finds out which of a container's networks are internal, if it runs both on ours and on Docker's own.
@@ -115,10 +121,15 @@ fn may_be_generated(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use axum::Router;
     use serde_json::{Value, json};
+    use vxmesh_controlplane::tables::NewNetwork;
 
     use super::*;
     use crate::engine::docker::inspect::SERVICE_ID_LABEL;
+    use crate::engine::docker::state::provide_network;
+    use crate::engine::docker::testing::{add_network, driver_with_dockerd};
+    use crate::host::thread_pools::blocking;
 
     fn settings(mut fields: Value) -> DockerEndpointSettings {
         fields["NetworkID"] = json!("1");
@@ -154,6 +165,18 @@ mod tests {
             rank("a", &avoided, false),
         ];
         assert!(ranks.is_sorted_by(|earlier, later| earlier < later));
+    }
+
+    #[tokio::test]
+    async fn a_network_of_ours_is_known_to_be_internal_without_dockerds_list() {
+        let dir = tempfile::tempdir().unwrap();
+        let docker = driver_with_dockerd(dir.path(), Router::new());
+        add_network(&docker, "front");
+        let control = docker.control.clone();
+        let back = NewNetwork { name: "back".into(), internal: true, ..NewNetwork::default() };
+        blocking(move || provide_network(&control, &DockerNetworkId::new("back"), back)).await.unwrap();
+
+        assert_eq!(["front", "back"].map(|id| docker.is_internal(&DockerNetworkId::new(id))), [false, true]);
     }
 
     #[test]
