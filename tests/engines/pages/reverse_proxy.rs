@@ -124,6 +124,12 @@ docker commit --change 'CMD ["/prometheus", "--config.file=/etc/prometheus/prome
             ["wiki", "blog", "shop", "traefik"].map(count) == [1, 1, 2, 0]
         });
         eventually(a, "vxmesh status --cluster --check");
+
+        page.run_on_each([a, b]);
+        page.run(b);
+        for host in [a, b] {
+            eventually(host, "test -z \"$(docker ps --quiet)\" && ! docker network inspect proxy");
+        }
     }
 
     fn route_to_replicas(page: &mut Reader, underlay: &Underlay, [a, b]: [&Host; 2]) {
