@@ -82,7 +82,8 @@ fn a_backend_keeps_its_verdict_over_a_thread_dump_a_pause_and_a_live_restore() {
     let host = &docker_host(&underlay, Docker::Current);
     host.run(CREATE_SERVICE);
     // A check waits while the file /hold exists, so that Docker has no new verdict.
-    let check = "--health-cmd 'while test -e /hold; do sleep 0.1; done; test ! -e /ill' --health-interval 200ms";
+    let check = "--health-cmd 'while test -e /hold; do touch /held; sleep 0.1; done; test ! -e /ill' \
+        --health-interval 200ms";
     for (name, signal) in [("one", "TERM"), ("two", "QUIT")] {
         let options = format!("--name {name} --stop-signal {signal} {check} --health-timeout 1h --health-retries 2");
         host.run(&format!("{RUN} {options} busybox sh -c 'trap \"\" QUIT; exec httpd -f -p 0.0.0.0:80 -h /www'"));
@@ -92,8 +93,13 @@ fn a_backend_keeps_its_verdict_over_a_thread_dump_a_pause_and_a_live_restore() {
     let docker_says = |name: &str| host.api(&format!("/containers/{name}/json"))["State"]["Health"]["Status"].clone();
     wait_backends(host, "one 1 ready\ntwo 1 ready");
 
+    // A pause that freezes runc while it starts a check makes `docker unpause` hang.
+    for name in ["one", "two"] {
+        eventually(host, &format!("touch {}; test -e {}", file(name, "/hold"), file(name, "/held")));
+    }
+
     // The last one that is paused keeps the clients waiting, until the other is back.
-    host.run(&format!("touch {}; docker pause one", file("one", "/hold")));
+    host.run("docker pause one");
     wait_backends(host, "one 1 draining\ntwo 1 ready");
     host.run("docker pause two; docker rename two last");
     wait_backends(host, "last 1 ready\none 1 draining");
@@ -102,14 +108,14 @@ fn a_backend_keeps_its_verdict_over_a_thread_dump_a_pause_and_a_live_restore() {
     assert_eq!(docker_says("one"), "unhealthy");
 
     // Docker sends no event for this verdict.
-    host.run(&format!("touch {}; rm {}; docker unpause last", file("one", "/ill"), file("one", "/hold")));
+    let holds = format!("{} {}", file("one", "/hold"), file("last", "/hold"));
+    host.run(&format!("touch {}; rm {holds}; docker unpause last", file("one", "/ill")));
     wait_backends(host, "last 1 ready\none 1 unhealthy");
     wait_until("Docker has checked it again", || docker_says("last") == "healthy");
 
     host.run(r#"sed -i 's/^{/{"live-restore": true, /' /etc/docker/daemon.json; kill -HUP $(cat /run/docker.pid)"#);
     wait_until("dockerd has read its configuration", || host.api("/info")["LiveRestoreEnabled"] == true);
-    let hold = format!("touch {} {}", file("one", "/hold"), file("last", "/hold"));
-    host.run(&hold);
+    host.run(&format!("touch {holds}"));
     host.stop_docker();
     host.start_docker();
     // The new names show that the daemon has heard of both since.
