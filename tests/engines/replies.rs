@@ -205,6 +205,8 @@ impl Server<'_> {
         if let Via::Vpn = via {
             self.ip("link add vpn up type veth peer name far");
             self.ip("link set far up");
+            // Older Dockers turn IPv6 off for new interfaces.
+            self.host.run(&format!("nsenter --net={} sysctl --quiet net.ipv6.conf.vpn.disable_ipv6=0", self.netns));
         }
         self.ip(&format!("-4 route replace default {}", self.next_hop(via, 0)));
         self.ip(&format!("-6 route replace default {}", self.next_hop(via, 1)));
