@@ -1,5 +1,5 @@
 //! What one host tells another about its Docker containers, for the readers of Docker's API there. Addresses are not
-//! among it: the asker takes them from the tables.
+//! among it: the asking host takes them from the tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,16 +14,16 @@ const ANSWER_OVERHEAD: usize = 1024;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ContainerQuery {
-    /// The networks of the asker's readers.
+    /// The networks of the asking host's readers.
     pub(crate) networks: BTreeSet<Id>,
-    /// The digest of the list that the asker has.
+    /// The digest of the list that the asking host has.
     pub(crate) known: Option<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ContainerAnswer {
-    /// The host has not listed its dockerd yet, or knows of no endpoint of the asker on one of the networks.
+    /// The host has not listed its dockerd yet, or knows no endpoint of the asking host on one of the networks.
     NotReady,
     Unchanged,
     Listed(ContainerList),
@@ -37,7 +37,7 @@ pub(crate) struct ContainerList {
     pub(crate) left_out: usize,
 }
 
-/// A running container on some of the asker's networks.
+/// A running container on some of the asking host's networks.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SharedContainer {
     pub(crate) details: ContainerDetails,

@@ -320,7 +320,7 @@ fn ask_by_udp(server: SocketAddr) -> io::Result<()> {
     socket.recv(&mut [0; ANSWER.len()]).map(drop)
 }
 
-/// Gives this namespace the ICMP error of a router on a narrow path, for a long UDP reply from `own` to `client`.
+/// Gives this namespace the ICMP error of a router with a small MTU, for a long UDP reply from `own` to `client`.
 fn report_too_big(own: IpAddr, client: IpAddr) {
     const UDP: u8 = 17;
     let [mtu_high, mtu_low] = SMALL_MTU.to_be_bytes();

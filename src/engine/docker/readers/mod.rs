@@ -33,7 +33,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 
 use self::listener::ReaderListener;
 use self::peers::Peers;
-use self::sharing::Askers;
+use self::sharing::Subscribers;
 use self::view::NetworkSummary;
 use super::container_records::ReaderLabel;
 use super::ids::{ContainerId, DockerNetworkId};
@@ -50,15 +50,19 @@ const READERS_JOB: Job = Job::new("docker-readers", "readers of Docker's API, su
 const CHANGE_DELAY: Duration = Duration::from_millis(50);
 const LOOKUP_RETRY_PAUSE: Duration = Duration::from_secs(2);
 
-/// The host's networks, and the ids of those that were in use when dockerd was asked.
-type ListedNetworks = (Arc<[NetworkSummary]>, BTreeSet<DockerNetworkId>);
+/// The host's networks, as dockerd has listed them.
+struct ListedNetworks {
+    all: Arc<[NetworkSummary]>,
+    /// Those that were in use when dockerd was asked.
+    asked_for: BTreeSet<DockerNetworkId>,
+}
 
 struct Readers {
     docker: Arc<DockerDriver>,
     /// By the readers' ids.
     listeners: BTreeMap<String, ReaderListener>,
     peers: Peers,
-    askers: Askers,
+    subscribers: Subscribers,
     /// Whether this host's containers have changed since the last round.
     has_local_change: bool,
     networks: Option<ListedNetworks>,
@@ -75,7 +79,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
         docker: docker.clone(),
         listeners: BTreeMap::new(),
         peers: Peers::default(),
-        askers: Askers::default(),
+        subscribers: Subscribers::default(),
         has_local_change: false,
         networks: None,
         lookup: JoinSet::new(),
@@ -93,7 +97,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
                 Some(message) = messages.recv() => match message {
                     ContainerMessage::Changed(peer) => readers.peers.note_change(&peer),
                     ContainerMessage::Query(peer, query, reply) => {
-                        _ = reply.send(readers.askers.answer(&docker, peer, query));
+                        _ = reply.send(readers.subscribers.answer(&docker, peer, query));
                     }
                 },
             }
@@ -107,7 +111,7 @@ impl Readers {
     async fn refresh(&mut self) -> Result<(), Error> {
         let control = self.docker.control.clone();
         if std::mem::take(&mut self.has_local_change) {
-            self.askers.announce_changes(&self.docker);
+            self.subscribers.announce_changes(&self.docker);
         }
 
         let failures = self.sync_listeners().await;
@@ -152,7 +156,7 @@ impl Readers {
         let unchecked = self.docker.known().containers.ids_where(|record| label::unchecked_image(record).is_some());
         let in_use = || summaries.iter().flat_map(|it| it.networks.values()).map(|network| &network.id);
         let has_all_networks = self.listeners.is_empty()
-            || self.networks.as_ref().is_some_and(|(_, asked_for)| in_use().all(|id| asked_for.contains(id)));
+            || self.networks.as_ref().is_some_and(|listed| in_use().all(|id| listed.asked_for.contains(id)));
         if !self.lookup.is_empty() || (unchecked.is_empty() && has_all_networks) {
             return;
         }
@@ -175,7 +179,7 @@ impl Readers {
 
         let local: Vec<_> = summaries.iter().map(|summary| self.without_lost_endpoints(summary)).collect();
         let remote = self.docker.control.read_node(|node, _| self.peers.containers(node));
-        let networks = self.networks.as_ref().map(|(listed, _)| listed.clone()).unwrap_or_default();
+        let networks = self.networks.as_ref().map(|listed| listed.all.clone()).unwrap_or_default();
         for (id, listener) in ready {
             listener.publish(id, &local, &remote, networks.clone());
         }
@@ -231,7 +235,7 @@ async fn look_up(
 
     if let Some(wanted) = wanted_networks {
         match docker.api.get::<Vec<NetworkSummary>>("/networks").await {
-            Ok(listed) => return Some((listed.into(), wanted)),
+            Ok(all) => return Some(ListedNetworks { all: all.into(), asked_for: wanted }),
             Err(e) => failure = Some(e),
         }
     }

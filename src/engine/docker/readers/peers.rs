@@ -29,8 +29,13 @@ pub(super) const ANSWER_TIME_LIMIT: Duration = Duration::from_secs(15);
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(200);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// A host, the networks that it was asked about, and the result.
-type PeerReply = (NodeId, BTreeSet<Id>, Result<ContainerAnswer, String>);
+/// The result of a query for a host's containers.
+struct PeerReply {
+    host: NodeId,
+    /// Those that it was asked about.
+    networks: BTreeSet<Id>,
+    answer: Result<ContainerAnswer, String>,
+}
 
 #[derive(Default)]
 pub(super) struct Peers {
@@ -90,18 +95,20 @@ impl Peers {
             list.update_facts(facts, now);
             if let Some(query) = list.begin_query(now) {
                 let control = control.clone();
-                self.queries
-                    .spawn(async move { (id, query.networks.clone(), control.ask_for_containers(&id, query).await) });
+                let networks = query.networks.clone();
+                self.queries.spawn(async move {
+                    PeerReply { host: id, networks, answer: control.ask_for_containers(&id, query).await }
+                });
             }
         }
     }
 
     /// Waits for the next reply, and takes it. May be cancelled.
     pub(super) async fn receive(&mut self) {
-        let Some(Ok((id, networks, answer))) = self.queries.join_next().await else {
+        let Some(Ok(PeerReply { host, networks, answer })) = self.queries.join_next().await else {
             return std::future::pending().await;
         };
-        if let Some(list) = self.lists.get_mut(&id) {
+        if let Some(list) = self.lists.get_mut(&host) {
             list.end_query(networks, answer, Instant::now());
         }
     }

@@ -21,25 +21,25 @@ use crate::engine::docker::state::DockerDriver;
 use crate::engine::docker::summary::ContainerSummary;
 
 /// A host that has not asked for so long has no reader any more.
-const ASKER_LIFETIME: Duration = POLL_INTERVAL.saturating_mul(3);
-/// After these, the asker learns of the change by its next poll.
+const SUBSCRIBER_LIFETIME: Duration = POLL_INTERVAL.saturating_mul(3);
+/// After these, the subscriber learns of the change by its next poll.
 const ANNOUNCEMENT_ATTEMPTS: usize = 4;
 const ANNOUNCEMENT_RETRY_PAUSE: Duration = Duration::from_millis(400);
 
 /// The hosts that have asked lately, and have not been told of a change since.
 #[derive(Default)]
-pub(super) struct Askers(BTreeMap<NodeId, Asker>);
+pub(super) struct Subscribers(BTreeMap<NodeId, Subscriber>);
 
-struct Asker {
+struct Subscriber {
     networks: BTreeSet<Id>,
     /// Of the list that it has got. `None` if this host was not ready.
     digest: Option<u64>,
     asked_at: Instant,
 }
 
-impl Askers {
+impl Subscribers {
     pub(super) fn answer(&mut self, docker: &DockerDriver, peer: NodeId, query: ContainerQuery) -> ContainerAnswer {
-        // The entry of the asker's endpoint may still be on its way. A list without that network would look complete.
+        // The entry of the subscriber's endpoint may still be on its way. A list without that network would look complete.
         let ContainerQuery { networks, known } = query;
         if !docker.control.read_node(|node, _| networks.is_subset(&networks_of(node, &peer))) {
             return ContainerAnswer::NotReady;
@@ -47,7 +47,7 @@ impl Askers {
 
         let list = shared_list(docker, &networks);
         let digest = list.as_ref().map(|list| list.digest);
-        self.0.insert(peer, Asker { networks, digest, asked_at: Instant::now() });
+        self.0.insert(peer, Subscriber { networks, digest, asked_at: Instant::now() });
         match list {
             Some(_) if digest == known => ContainerAnswer::Unchanged,
             Some(list) => ContainerAnswer::Listed(list),
@@ -57,12 +57,14 @@ impl Askers {
 
     /// Tells each host whose list is outdated, once. It then asks again.
     pub(super) fn announce_changes(&mut self, docker: &DockerDriver) {
-        self.0.retain(|_, asker| asker.asked_at.elapsed() < ASKER_LIFETIME);
+        self.0.retain(|_, subscriber| subscriber.asked_at.elapsed() < SUBSCRIBER_LIFETIME);
 
-        let asked_about = self.0.values().map(|asker| asker.networks.clone()).into_set();
+        let asked_about = self.0.values().map(|subscriber| subscriber.networks.clone()).into_set();
         let digests: BTreeMap<&BTreeSet<Id>, Option<u64>> =
             asked_about.iter().map(|networks| (networks, shared_list(docker, networks).map(|it| it.digest))).into_map();
-        for (peer, _) in self.0.extract_if(.., |_, asker| digests.get(&asker.networks) != Some(&asker.digest)) {
+        for (peer, _) in
+            self.0.extract_if(.., |_, subscriber| digests.get(&subscriber.networks) != Some(&subscriber.digest))
+        {
             tokio::spawn(announce(docker.control.clone(), peer));
         }
     }
