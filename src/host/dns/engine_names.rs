@@ -187,17 +187,25 @@ impl EngineNames {
             return None;
         }
 
+        // The target's place on each network that has the link, with the zone if that network is ours.
         let name = name_in_address_query(query)?;
+        let mut places = Vec::new();
         for network in &client.networks {
             let Some((alias, target)) = network.link_called(&name) else { continue };
             let Some((container, joined)) = described.container_called(target, network) else { continue };
 
             // Compose links a service's name to its backend. Clients must still get the virtual IP.
             if !joined.addresses.is_empty() && !is_backend_behind(container, alias, &ours) {
-                return Some(joined.addresses.clone());
+                let our = ours.iter().find(|our| our.is_ordered && our.endpoint == network.endpoint);
+                places.push((joined, our.map(|our| &our.zone)));
             }
         }
-        None
+
+        // Among our networks, a name stays on the one that it has without the link: rules may admit only that subnet.
+        let &(first, first_zone) = places.first()?;
+        let with_name = places.iter().filter(|(_, zone)| zone.is_some_and(|zone| zone.has(&name)));
+        let usual = with_name.map(|(joined, _)| *joined).min_by_key(|joined| &joined.name);
+        Some(first_zone.and(usual).unwrap_or(first).addresses.clone())
     }
 
     /// Whether Docker's resolver must answer a query, although the cluster has its name. Only queries for addresses
@@ -569,6 +577,27 @@ mod tests {
         for name in ["docs", "docs.proxy"] {
             assert_eq!(names.resolve_link(FRONT, &query(name)), Some(vec![LOCAL_ADDRESS.parse().unwrap()]), "{name}");
         }
+    }
+
+    #[test]
+    fn a_link_does_not_move_a_name_to_another_of_our_networks() {
+        let resolve = |networks: &[&str], name| {
+            let names = starting(vec![front_on("backend"), front_on("frontend")]);
+            let mut front = container("front", networks, &[]);
+            let mut target = container("shop-app", networks, &[]);
+            for (index, (own, targets)) in front.networks.iter_mut().zip(&mut target.networks).enumerate() {
+                own.links = ["app", "alias"].map(|alias| (alias.to_owned(), "shop-app".to_owned())).into();
+                targets.addresses = vec![IpAddr::from([10, 0, index as u8, 2])];
+            }
+            names.describe(front);
+            names.describe(target);
+            names.resolve_link(FRONT, &query(name)).unwrap()[0].to_string()
+        };
+
+        // Docker ranks an internal or single-stack backend last.
+        assert_eq!(resolve(&["frontend", "backend"], "app"), "10.0.1.2");
+        assert_eq!(resolve(&["frontend", "backend"], "alias"), "10.0.0.2");
+        assert_eq!(resolve(&["bridge", "frontend", "backend"], "app"), "10.0.0.2");
     }
 
     #[test]
