@@ -70,7 +70,7 @@ fn one(entry: &str) -> Option<Published> {
         Some((address, published)) => (Some(Bind::from_mapping(address)?), published),
         None => (None, outside),
     };
-    if matches!(&bind, Some(Bind::Interface(name)) if is_mistyped_address(name)) {
+    if matches!(&bind, Some(Bind::Interface(name)) if !is_usual_interface_name(name)) {
         return None;
     }
 
@@ -78,10 +78,13 @@ fn one(entry: &str) -> Option<Published> {
     Some(Published { bind, ..port })
 }
 
-/// Whether a valid name of an interface was meant as an address. No host has it, so the port would stay closed in
-/// silence.
-fn is_mistyped_address(name: &str) -> bool {
-    name.eq_ignore_ascii_case("localhost") || !name.contains(|c: char| c.is_ascii_alphabetic())
+/// Whether a name looks like `wg0` or `eth0.100`. Linux allows almost any, but `127.0.0.l` or `${HOST_IP}` was meant as
+/// an address. No host has such an interface, so the port would stay closed in silence.
+fn is_usual_interface_name(name: &str) -> bool {
+    let parent = name.split_once('.').map_or(name, |(parent, _)| parent);
+    parent.contains(|c: char| c.is_ascii_alphabetic())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        && !name.eq_ignore_ascii_case("localhost")
 }
 
 fn port_number(text: &str) -> Option<u16> {
@@ -118,10 +121,12 @@ mod tests {
 
     #[test]
     fn a_mistyped_address_is_no_interface() {
-        for text in ["localhost:80:80", "127.0.0.256:80:80", "8010:8011:80"] {
+        for text in ["localhost:80:80", "127.0.0.256:80:80", "8010:8011:80", "127.0.0.l:80:80", "${HOST_IP}:80:80"] {
             assert_eq!(published(text), None, "{text:?}");
         }
-        assert!(published("eth0.100:80:80").is_some());
+        for text in ["eth0.100:80:80", "6in4:80:80", "br-lan:80:80", "wg_home:80:80"] {
+            assert!(published(text).is_some(), "{text:?}");
+        }
     }
 
     #[test]
