@@ -73,6 +73,10 @@ pub struct KernelLink {
     pub dead_end: bool,
     /// Whether the interface is a Linux bridge.
     pub bridge: bool,
+    /// The index of the bridge or bond of which the interface is a port (IFLA_MASTER).
+    pub master: Option<u32>,
+    /// Whether the interface is a veth or a TAP, by which containers and VMs are plugged in.
+    pub veth_or_tap: bool,
     /// IFLA_IFALIAS.
     pub alias: Option<String>,
 }
@@ -425,6 +429,8 @@ fn link(message: LinkMessage) -> KernelLink {
         carrier: flags.contains(LinkFlags::LowerUp),
         dead_end: flags.contains(LinkFlags::Loopback),
         bridge: false,
+        master: None,
+        veth_or_tap: false,
         alias: None,
     };
 
@@ -433,10 +439,12 @@ fn link(message: LinkMessage) -> KernelLink {
             LinkAttribute::IfName(name) => link.name = name,
             LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
+            LinkAttribute::Controller(index) => link.master = Some(index),
             LinkAttribute::Address(bytes) if bytes.len() == 6 => link.mac = Mac::read(&bytes),
             LinkAttribute::LinkInfo(info) => {
                 link.dead_end |= info.contains(&LinkInfo::Kind(InfoKind::Dummy));
                 link.bridge = info.contains(&LinkInfo::Kind(InfoKind::Bridge));
+                link.veth_or_tap = info.iter().any(|it| matches!(it, LinkInfo::Kind(InfoKind::Veth | InfoKind::Tun)));
             }
             _ => {}
         }

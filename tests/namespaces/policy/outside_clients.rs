@@ -324,12 +324,16 @@ fn status_explain_and_check_say_what_becomes_of_the_other_family() {
     host.ok("service update vpn --publish-add 0.0.0.0:9000:80");
     wait_until("the same number at another address is enough", || host.problems().is_empty());
 
-    // A host whose clients all have IPv6 loses the whole port.
+    // A host whose clients all have IPv6 loses the whole port. A bridge for containers has no clients, by any name.
+    other.ns.ip("link add br-shop up type bridge");
+    other.ns.ip("link add veth1 master br-shop up type veth peer name container1");
+    other.ns.address("172.18.0.1/16", "br-shop");
     other.ns.ip(&format!("address flush dev {UNDERLAY} to 0.0.0.0/0"));
     wait_until("a host without IPv4 has a problem", || other.has_problem("port_closed_by_rules", &["service web"]));
 
-    // A host may have its LAN on a bridge.
+    // A host may have its LAN on a bridge. A tunnel stands for the network card.
     other.ns.ip("link add vmbr0 up type bridge");
+    other.ns.ip("link add card master vmbr0 type vxlan id 7 dstport 4999");
     other.ns.address("192.168.7.2/24", "vmbr0");
     wait_until("the LAN has a way in", || !other.has_problem("port_closed_by_rules", &[]));
 }

@@ -199,6 +199,8 @@ mod tests {
             carrier: true,
             dead_end: false,
             bridge: false,
+            master: None,
+            veth_or_tap: false,
             alias: None,
         };
         let route =

@@ -33,9 +33,6 @@ const PUBLISHED_SOCKET_BATCH: usize = 256;
 /// For so many ports that cannot be bound, the process that holds the port is named. The search takes time.
 const MAX_PORT_HOLDER_LOOKUPS: usize = 8;
 
-/// How engines of containers and VMs name their bridges.
-const ENGINE_BRIDGE_PREFIXES: [&str; 8] = ["docker", "podman", "cni", "nerdctl", "lxcbr", "lxdbr", "incusbr", "virbr"];
-
 /// How long a UDP port stays open while its containers are out of reach. The balancer keeps their flows for as long.
 const UDP_LINGER: Duration = Duration::from_secs(30);
 
@@ -53,6 +50,8 @@ pub(super) struct OwnAddresses {
     pub(super) all: Vec<InterfaceAddress>,
     /// Those of interfaces that are up.
     pub(super) up: Vec<HostAddress>,
+    /// The names of the bridges that lead to no other machine.
+    local_bridges: BTreeSet<String>,
     /// The anycast addresses of its subnets, at which a host that forwards IPv6 answers too. No port is bound to them.
     pub(super) anycast: BTreeSet<IpAddr>,
     /// Whether `vxmesh0` is as it was made.
@@ -62,14 +61,14 @@ pub(super) struct OwnAddresses {
 }
 
 impl OwnAddresses {
-    /// Those at which other machines can call this host. A private address on the bridge of a container engine is
-    /// none, unless that is the `underlay` interface.
+    /// Those at which other machines can call this host. A private address on a local bridge is none, unless that is
+    /// the `underlay` interface: in LXC, a veth leads to the LAN.
     pub(super) fn reachable(&self, underlay: &str) -> Vec<IpAddr> {
         let mut reachable = Vec::new();
         for (interface, ip) in &self.all {
             let is_local = ip.is_loopback() || is_link_local(*ip) || interface == HOST_TAP_NAME;
-            let is_of_engine = is_engine_bridge(interface) && interface != underlay && !is_public(*ip);
-            if !is_local && !is_of_engine {
+            let is_for_guests = self.local_bridges.contains(interface) && interface != underlay && !is_public(*ip);
+            if !is_local && !is_for_guests {
                 reachable.push(*ip);
             }
         }
@@ -77,11 +76,13 @@ impl OwnAddresses {
     }
 }
 
-/// Whether an engine has named an interface. Other bridges, such as `vmbr0` or `br-lan`, often carry a host's LAN.
-fn is_engine_bridge(name: &str) -> bool {
-    let is_docker_network_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
-    ENGINE_BRIDGE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-        || name.strip_prefix("br-").is_some_and(is_docker_network_id)
+/// The names of the bridges that have only containers and VMs on their ports. Names do not tell: `br-lan` carries a
+/// LAN, and `br-mailcow` is Docker's.
+fn local_bridges(links: &[KernelLink]) -> BTreeSet<String> {
+    let uplinks = links.iter().filter(|link| !link.veth_or_tap && !link.dead_end);
+    let with_uplink = uplinks.filter_map(|link| link.master).into_set();
+    let local = links.iter().filter(|link| link.bridge && !with_uplink.contains(&link.index));
+    local.map(|link| link.name.clone()).into_set()
 }
 
 /// Published ports that are closed on this host, by service or endpoint.
@@ -398,9 +399,11 @@ pub(super) fn own_addresses(shared: &DaemonShared) -> Result<OwnAddresses, Error
         let addresses = netlink.addresses()?;
 
         let is_host_tap_intact = host_tap::is_intact(&links, &addresses);
+        let local_bridges = local_bridges(&links);
         let links = links.into_iter().map(|link| (link.index, link)).into_map();
         let anycast = BTreeSet::new();
-        let mut own = OwnAddresses { all: Vec::new(), up: Vec::new(), anycast, is_host_tap_intact, changes };
+        let mut own =
+            OwnAddresses { all: Vec::new(), up: Vec::new(), local_bridges, anycast, is_host_tap_intact, changes };
         for address in addresses {
             let ip = address.net.addr();
             let link = links.get(&address.index);
@@ -513,14 +516,6 @@ pub(super) fn closed(
 mod tests {
     use super::*;
     use vxmesh_controlplane::tables::PublishMode;
-
-    #[test]
-    fn a_bridge_for_the_lan_is_not_an_engines() {
-        assert!(
-            ["docker0", "docker_gwbridge", "br-3f9c1a7be204", "podman1", "virbr0"].into_iter().all(is_engine_bridge)
-        );
-        assert!(!["vmbr0", "br0", "br-lan", "eth0"].into_iter().any(is_engine_bridge));
-    }
 
     #[test]
     fn a_udp_port_that_lingers_is_not_listed_as_closed() {

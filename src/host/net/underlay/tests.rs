@@ -23,6 +23,8 @@ fn link(index: u32, name: &str, mtu: u32) -> KernelLink {
         carrier: true,
         dead_end: name == "lo",
         bridge: false,
+        master: None,
+        veth_or_tap: false,
         alias: None,
     }
 }
