@@ -5,8 +5,8 @@
 //! first: it sends the names that it lacks upstream. So it gets only the names that dockerd has listed on a network
 //! that comes before all of ours with that name.
 //!
-//! A container's links (`--link`, or Compose's `links`) come before all networks. We answer those ourselves, so they
-//! also work where rules have blocked Docker's resolver.
+//! A container's links (`--link`, or Compose's `links`) come before all networks. We answer those ourselves if
+//! the cluster has the name too, or if rules have blocked Docker's resolver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -187,32 +187,31 @@ impl EngineNames {
             return None;
         }
 
-        // The target's place on each network that has the link, with the zone if that network is ours.
         let name = name_in_address_query(query)?;
-        let mut places = Vec::new();
-        for network in &client.networks {
-            let Some((alias, target)) = network.link_called(&name) else { continue };
-            let Some((container, joined)) = described.container_called(target, network) else { continue };
-
+        let (network, target, linked) = client.networks.iter().find_map(|network| {
+            let (alias, target) = network.link_called(&name)?;
+            let (target, linked) = described.container_called(target, network)?;
             // Compose links a service's name to its backend. Clients must still get the virtual IP.
-            if !joined.addresses.is_empty() && !is_backend_behind(container, alias, &ours) {
-                let our = ours.iter().find(|our| our.is_ordered && our.endpoint == network.endpoint);
-                places.push((joined, our.map(|our| &our.zone)));
-            }
-        }
+            let counts = !linked.addresses.is_empty() && !is_backend_behind(target, alias, &ours);
+            counts.then_some((network, target, linked))
+        })?;
 
-        // Among our networks, a name stays on the one that it has without the link: rules may admit only that subnet.
-        let &(first, first_zone) = places.first()?;
-        let with_name = places.iter().filter(|(_, zone)| zone.is_some_and(|zone| zone.has(&name)));
-        let usual = with_name.map(|(joined, _)| *joined).min_by_key(|joined| &joined.name);
-        Some(first_zone.and(usual).unwrap_or(first).addresses.clone())
+        // A link chooses the container. The name stays on the network that has it without the link, since rules may
+        // admit only that subnet. But a link on a bridge wins, wherever a bridge can.
+        let with_name: Vec<&EndpointZone> = ours.iter().copied().filter(|our| our.zone.has(&name)).collect();
+        let is_on_bridge = ours.iter().all(|our| our.endpoint != network.endpoint);
+        if is_on_bridge && with_name.iter().all(|our| our.is_ordered) {
+            return Some(linked.addresses.clone());
+        }
+        Some(first_place_of(target, client, &with_name).unwrap_or(linked).addresses.clone())
     }
 
-    /// Whether Docker's resolver must answer a query, although the cluster has its name. Only queries for addresses
+    /// Whether Docker's resolver must answer a query, although we have an answer. Only queries for addresses
     /// qualify: Docker would send the other types upstream.
     pub(super) fn comes_first(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
+        // Where the cluster is no rival, Docker resolves its links itself. Its order of networks varies by version.
         if self.resolve_link(sandbox, query).is_some() {
-            return false;
+            return name_in_address_query(query).is_some_and(|name| self.is_only_alias(sandbox, &name));
         }
         let described = self.described.borrow();
         if described.ids_by_name.is_empty() {
@@ -292,6 +291,12 @@ impl EngineNames {
         client.networks.iter().flat_map(|network| described.holders_on(network, &name)).collect()
     }
 
+    /// Whether a link's `name` means nothing in the cluster. One with a dot may name a network.
+    fn is_only_alias(&self, sandbox: NamespaceId, name: &str) -> bool {
+        let sandboxes = self.sandboxes.load();
+        !name.contains('.') && sandboxes.get(&sandbox).into_iter().flatten().all(|our| !our.zone.has(name))
+    }
+
     /// Until when queries wait for the first list. `None` if it is there, or dockerd has been silent for too long.
     fn first_list_deadline(&self, described: &DescribedContainers) -> Option<Instant> {
         let deadline = described.last_answer.unwrap_or(self.started) + DESCRIPTION_TIMEOUT;
@@ -333,6 +338,21 @@ fn endpoints_that_may_yield<'a>(
 ) -> Vec<&'a EndpointZone> {
     let with_name: Vec<_> = sandboxes.get(&sandbox).into_iter().flatten().filter(|our| our.zone.has(name)).collect();
     if with_name.iter().all(|our| our.is_ordered) { with_name } else { Vec::new() }
+}
+
+/// The place of `target` on the first network that it shares with the `client`, in the order of our resolver. Only the
+/// networks of the endpoints `among` count.
+fn first_place_of<'a>(
+    target: &'a EngineContainer,
+    client: &EngineContainer,
+    among: &[&EndpointZone],
+) -> Option<&'a JoinedNetwork> {
+    let places = among.iter().filter_map(|our| {
+        let network = client.networks.iter().find(|network| network.endpoint == our.endpoint)?;
+        let place = target.networks.iter().find(|place| place.id == network.id)?;
+        Some((our.zone.is_of_swarm(), place))
+    });
+    places.min_by_key(|&(is_of_swarm, place)| (is_of_swarm, &place.name)).map(|(_, place)| place)
 }
 
 /// Whether a container is a backend of a service that has `name` on the network of one of `ours`.
@@ -579,25 +599,47 @@ mod tests {
         }
     }
 
+    /// The front and its link's target are on `networks`, whose subnets are numbered in that order. The first `linked`
+    /// of them have the link, and `backend` and `frontend` are ours.
+    fn linked_on(networks: &[&str], linked: usize, is_ordered: bool) -> EngineNames {
+        let ours = ["backend", "frontend"].map(|network| EndpointZone { is_ordered, ..front_on(network) });
+        let names = starting(ours.into());
+        let mut front = container("front", networks, &[]);
+        for network in &mut front.networks[..linked] {
+            network.links = ["app", "alias"].map(|alias| (alias.to_owned(), "shop-app".to_owned())).into();
+        }
+        let mut target = container("shop-app", networks, &[]);
+        for (subnet, network) in (0..).zip(&mut target.networks) {
+            network.addresses = vec![IpAddr::from([10, 0, subnet, 2])];
+        }
+
+        names.describe(front);
+        names.describe(target);
+        names
+    }
+
     #[test]
     fn a_link_does_not_move_a_name_to_another_of_our_networks() {
-        let resolve = |networks: &[&str], name| {
-            let names = starting(vec![front_on("backend"), front_on("frontend")]);
-            let mut front = container("front", networks, &[]);
-            let mut target = container("shop-app", networks, &[]);
-            for (index, (own, targets)) in front.networks.iter_mut().zip(&mut target.networks).enumerate() {
-                own.links = ["app", "alias"].map(|alias| (alias.to_owned(), "shop-app".to_owned())).into();
-                targets.addresses = vec![IpAddr::from([10, 0, index as u8, 2])];
-            }
-            names.describe(front);
-            names.describe(target);
-            names.resolve_link(FRONT, &query(name)).unwrap()[0].to_string()
-        };
+        // Docker ranks an internal backend last.
+        for (networks, linked, is_ordered, expected) in [
+            (&["frontend", "backend"][..], 2, true, "10.0.1.2"),
+            (&["frontend", "backend"], 1, true, "10.0.1.2"),
+            (&["bridge", "frontend", "backend"], 3, true, "10.0.0.2"),
+            (&["bridge", "frontend", "backend"], 3, false, "10.0.2.2"),
+        ] {
+            let addresses = linked_on(networks, linked, is_ordered).resolve_link(FRONT, &query("app"));
+            assert_eq!(addresses, Some(vec![expected.parse().unwrap()]), "{networks:?} {linked} {is_ordered}");
+        }
+    }
 
-        // Docker ranks an internal or single-stack backend last.
-        assert_eq!(resolve(&["frontend", "backend"], "app"), "10.0.1.2");
-        assert_eq!(resolve(&["frontend", "backend"], "alias"), "10.0.0.2");
-        assert_eq!(resolve(&["bridge", "frontend", "backend"], "app"), "10.0.0.2");
+    #[test]
+    fn docker_resolves_a_link_whose_alias_the_cluster_lacks() {
+        let names = linked_on(&["frontend", "backend"], 2, true);
+        for (name, expected) in [("alias", true), ("app", false), ("app.backend", false)] {
+            assert_eq!(names.comes_first(FRONT, &query(name)), expected, "{name}");
+        }
+        // Under rules, and if Docker fails.
+        assert_eq!(names.resolve_link(FRONT, &query("alias")), Some(vec!["10.0.0.2".parse().unwrap()]));
     }
 
     #[test]
