@@ -39,7 +39,7 @@ struct Subscriber {
 
 impl Subscribers {
     pub(super) fn answer(&mut self, docker: &DockerDriver, peer: NodeId, query: ContainerQuery) -> ContainerAnswer {
-        // The entry of the subscriber's endpoint may still be on its way. A list without that network would look complete.
+        // The entry of the peer's endpoint may still be on its way. A list without that network would look complete.
         let ContainerQuery { networks, known } = query;
         if !docker.control.read_node(|node, _| networks.is_subset(&networks_of(node, &peer))) {
             return ContainerAnswer::NotReady;
