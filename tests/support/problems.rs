@@ -60,8 +60,12 @@ pub fn wait_named(host: &Host, code: &str, values: &[&str]) -> ProblemDetails {
 #[track_caller]
 pub fn wait_over(host: &Host, problem: &ProblemDetails) {
     let begin = Instant::now();
-    wait_until("status is ok", || host.vx(&["status", "--check"]).ok());
-    assert!(host.ok("status").starts_with("ok\n"));
+    // One look: right after a fault, a second one can meet another member's late news of it.
+    wait_until("status is ok", || {
+        let status = host.vx(&["status", "--check"]);
+        assert_eq!(status.ok(), status.out.starts_with("ok\n"), "{status:?}");
+        status.ok()
+    });
     wait_until(&format!("the log says that this is over: {}", problem.problem.what), || {
         host.log().lines().any(|line| line.contains("over: ") && is_about(line, problem))
     });
