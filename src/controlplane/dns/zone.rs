@@ -216,6 +216,11 @@ impl DnsZone {
         self.role != ZoneRole::Own
     }
 
+    /// Sorts the networks of an engine's container. The first one that has a name answers for it.
+    pub fn rank_in_engine(&self) -> impl Ord + '_ {
+        (self.role.order_in_engine(self.internal), &self.name)
+    }
+
     fn find(&self, name: &str) -> Option<FoundName<'_>> {
         match (self.names.get(name), self.endpoints.addresses_of(name)) {
             (Some(services), _) if services.exclusive => Some(FoundName { services, endpoints: &[] }),
@@ -329,7 +334,7 @@ impl DnsView {
 
     /// The view of a container whose engine has a resolver. After REFUSED, the caller asks that one.
     pub fn of_engine(mut self) -> DnsView {
-        self.zones.order_by_key(|zone| zone.role.order_in_engine(zone.internal));
+        self.zones.order_by(|a, b| a.rank_in_engine().cmp(&b.rank_in_engine()));
         DnsView { place: DnsClientKind::Engine, defers_to_swarm: true, ..self }
     }
 

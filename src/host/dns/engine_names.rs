@@ -6,7 +6,7 @@
 //! that comes before all of ours with that name.
 //!
 //! A container's links (`--link`, or Compose's `links`) come before all networks. We answer those ourselves if
-//! the cluster has the name too, or if rules have blocked Docker's resolver.
+//! the cluster has the name too, if the name has a dot, or if rules have blocked Docker's resolver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -53,6 +53,15 @@ pub(crate) struct JoinedNetwork {
 pub(crate) struct NameHolder {
     pub(crate) container: Arc<EngineContainer>,
     pub(crate) network: String,
+}
+
+/// A link that leads to a running container.
+struct LiveLink<'a> {
+    /// The client's place on the network that has the link.
+    network: &'a JoinedNetwork,
+    target: &'a EngineContainer,
+    /// The target's addresses on that network.
+    addresses: &'a [IpAddr],
 }
 
 /// One of our endpoints in a sandbox.
@@ -188,22 +197,23 @@ impl EngineNames {
         }
 
         let name = name_in_address_query(query)?;
-        let (network, target, linked) = client.networks.iter().find_map(|network| {
+        let link = client.networks.iter().find_map(|network| {
             let (alias, target) = network.link_called(&name)?;
-            let (target, linked) = described.container_called(target, network)?;
+            let (target, place) = described.container_called(target, network)?;
             // Compose links a service's name to its backend. Clients must still get the virtual IP.
-            let counts = !linked.addresses.is_empty() && !is_backend_behind(target, alias, &ours);
-            counts.then_some((network, target, linked))
+            let counts = !place.addresses.is_empty() && !is_backend_behind(target, alias, &ours);
+            counts.then_some(LiveLink { network, target, addresses: &place.addresses })
         })?;
 
         // A link chooses the container. The name stays on the network that has it without the link, since rules may
         // admit only that subnet. But a link on a bridge wins, wherever a bridge can.
         let with_name: Vec<&EndpointZone> = ours.iter().copied().filter(|our| our.zone.has(&name)).collect();
-        let is_on_bridge = ours.iter().all(|our| our.endpoint != network.endpoint);
+        let is_on_bridge = ours.iter().all(|our| our.endpoint != link.network.endpoint);
         if is_on_bridge && with_name.iter().all(|our| our.is_ordered) {
-            return Some(linked.addresses.clone());
+            return Some(link.addresses.to_vec());
         }
-        Some(first_place_of(target, client, &with_name).unwrap_or(linked).addresses.clone())
+        let usual = first_place_of(link.target, client, &with_name);
+        Some(usual.map_or(link.addresses, |place| &place.addresses).to_vec())
     }
 
     /// Whether Docker's resolver must answer a query, although we have an answer. Only queries for addresses
@@ -350,9 +360,9 @@ fn first_place_of<'a>(
     let places = among.iter().filter_map(|our| {
         let network = client.networks.iter().find(|network| network.endpoint == our.endpoint)?;
         let place = target.networks.iter().find(|place| place.id == network.id)?;
-        Some((our.zone.is_of_swarm(), place))
+        Some((&our.zone, place))
     });
-    places.min_by_key(|&(is_of_swarm, place)| (is_of_swarm, &place.name)).map(|(_, place)| place)
+    places.min_by_key(|&(zone, _)| zone.rank_in_engine()).map(|(_, place)| place)
 }
 
 /// Whether a container is a backend of a service that has `name` on the network of one of `ours`.
@@ -630,6 +640,14 @@ mod tests {
             let addresses = linked_on(networks, linked, is_ordered).resolve_link(FRONT, &query("app"));
             assert_eq!(addresses, Some(vec![expected.parse().unwrap()]), "{networks:?} {linked} {is_ordered}");
         }
+    }
+
+    #[test]
+    fn a_link_takes_the_networks_in_the_order_of_our_resolver() {
+        // The resolver ignores the case of a network's name.
+        let names = linked_on(&["Frontend", "backend"], 2, true);
+        names.sandboxes.store(Arc::new([(FRONT, vec![front_on("Frontend"), front_on("backend")])].into()));
+        assert_eq!(names.resolve_link(FRONT, &query("app")), Some(vec!["10.0.1.2".parse().unwrap()]));
     }
 
     #[test]
