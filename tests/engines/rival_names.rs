@@ -175,3 +175,33 @@ fn a_link_comes_first_also_under_an_allowlist_and_after_a_restart() {
     wait_answer(host, "db", RIVAL);
     wait_answer(host, "app", RIVAL);
 }
+
+#[test]
+fn a_link_loses_no_replica_and_no_address_family() {
+    need!(engines::can_run().and_then(|()| support::tool("dig")));
+    let host = &Host::start_with(&Underlay::new(), 1, Docker::Oldest);
+    host.start_vxmesh();
+    host.run("vxmesh network create back --subnet 10.8.0.0/24");
+    host.run("vxmesh network create six --internal --subnet 10.9.0.0/24 --subnet fd09::/64");
+    eventually(host, "docker network inspect back six");
+    for number in 1..=2 {
+        let place = format!("--network back --ip 10.8.0.1{number} --network-alias web");
+        host.run(&format!("docker run --detach --name web-{number} {place} busybox web"));
+    }
+    host.run("docker network connect --ip6 fd09::11 six web-1");
+
+    // The replicas' links are as Compose writes them.
+    let replicas = "--link web-1:web --link web-2:web --link web-2:web-1 --link web-1:web-2";
+    let aliases = "--link web-1:first --link web-1:first.test";
+    host.run(&format!("docker create --name front --network back {replicas} {aliases} busybox web"));
+    host.run(&format!("docker network connect {aliases} six front; docker start front"));
+
+    let answer = |question: &str| host.run(&format!("{} | sort | xargs", dig(host, question)));
+    // Docker answers an alias that the cluster lacks, with or without a dot. 20.10 adds the second network's IPv6.
+    let by_docker = answer("first A first AAAA");
+    assert!(by_docker.starts_with("10.8.0.11"), "{by_docker}");
+    assert_eq!(answer("first.test A first.test AAAA"), by_docker);
+
+    assert_eq!(answer("web"), "10.8.0.11 10.8.0.12");
+    assert_eq!(answer("web-1"), "10.8.0.11");
+}

@@ -228,16 +228,21 @@ impl DockerDriver {
 }
 
 impl DockerEndpointSettings {
-    /// The targets of the container's links on this network, by their aliases, in lower case. Of two links with one
-    /// alias, Docker takes the later.
-    pub(super) fn link_targets(&self) -> BTreeMap<String, String> {
-        let mut targets = BTreeMap::new();
+    /// The targets of the container's links on this network, by their aliases, in lower case. Compose gives all
+    /// replicas of a service one alias.
+    pub(super) fn link_targets(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let mut targets: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for link in &self.links {
             let link = link.to_ascii_lowercase();
             let (target, alias) = link.split_once(':').unwrap_or((&link, &link));
             // A tool that copies the `HostConfig` of an older container writes `/db:/web/alias`.
             let alias = alias.rsplit_once('/').map_or(alias, |(_, last)| last);
-            targets.insert(alias.to_owned(), target.trim_start_matches('/').to_owned());
+            targets.entry(alias.to_owned()).or_default().insert(target.trim_start_matches('/').to_owned());
+        }
+
+        // A linked container keeps its own name. Compose deals the replicas' names out in any order: `web-3:web-1`.
+        for name in targets.values().flatten().cloned().into_set() {
+            targets.entry(name.clone()).and_modify(|targets| *targets = [name].into());
         }
         targets
     }

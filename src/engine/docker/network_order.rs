@@ -182,7 +182,13 @@ mod tests {
     #[test]
     fn links_are_read_in_all_of_dockers_forms() {
         let found = settings(json!({ "Links": ["Cache", "db-1:db", "db-2:DB", "/old:/web/legacy"] })).link_targets();
-        assert_eq!(json!(found), json!({ "cache": "cache", "db": "db-2", "legacy": "old" }));
+        assert_eq!(json!(found), json!({ "cache": ["cache"], "db": ["db-1", "db-2"], "legacy": ["old"] }));
+    }
+
+    #[test]
+    fn a_linked_replica_keeps_its_own_name() {
+        let found = settings(json!({ "Links": ["web-2:web-1", "web-1:web-2"] })).link_targets();
+        assert_eq!(json!(found), json!({ "web-1": ["web-1"], "web-2": ["web-2"] }));
     }
 
     #[test]

@@ -5,8 +5,8 @@
 //! first: it sends the names that it lacks upstream. So it gets only the names that dockerd has listed on a network
 //! that comes before all of ours with that name.
 //!
-//! A container's links (`--link`, or Compose's `links`) come before all networks. We answer those ourselves if
-//! the cluster has the name too, if the name has a dot, or if rules have blocked Docker's resolver.
+//! A container's links (`--link`, or Compose's `links`) come before all networks. Docker's resolver knows them too, so
+//! a link never changes who answers. Where we do, it chooses the containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -44,8 +44,8 @@ pub(crate) struct JoinedNetwork {
     /// The container's names that only Docker's resolver knows, in lower case. Empty on a network of ours.
     pub(crate) dns_names: Vec<String>,
     pub(crate) addresses: Vec<IpAddr>,
-    /// The name of each link's target, by the link's alias. Both are in lower case.
-    pub(crate) links: BTreeMap<String, String>,
+    /// The names of the links' targets, by their alias. Both are in lower case.
+    pub(crate) links: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A container that has a name on one of Docker's own networks.
@@ -53,15 +53,6 @@ pub(crate) struct JoinedNetwork {
 pub(crate) struct NameHolder {
     pub(crate) container: Arc<EngineContainer>,
     pub(crate) network: String,
-}
-
-/// A link that leads to a running container.
-struct LiveLink<'a> {
-    /// The client's place on the network that has the link.
-    network: &'a JoinedNetwork,
-    target: &'a EngineContainer,
-    /// The target's addresses on that network.
-    addresses: &'a [IpAddr],
 }
 
 /// One of our endpoints in a sandbox.
@@ -183,9 +174,9 @@ impl EngineNames {
     }
 
     /// If `query` asks for the alias of one of the container's links, alone or as `alias.network`, returns the
-    /// addresses of its target. `None` also if that is gone: the name then means what it would without the link.
+    /// addresses of its targets. `None` also if those are gone: the name then means what it would without the link.
     ///
-    /// The target is always a container of this host, as in Docker. In the cluster, its name may also be that of
+    /// A target is always a container of this host, as in Docker. In the cluster, its name may also be that of
     /// another host's replica, or another project's alias.
     pub(super) fn resolve_link(&self, sandbox: NamespaceId, query: &[u8]) -> Option<Vec<IpAddr>> {
         let described = self.described.borrow();
@@ -197,32 +188,25 @@ impl EngineNames {
         }
 
         let name = name_in_address_query(query)?;
-        let link = client.networks.iter().find_map(|network| {
-            let (alias, target) = network.link_called(&name)?;
-            let (target, place) = described.container_called(target, network)?;
-            // Compose links a service's name to its backend. Clients must still get the virtual IP.
-            let counts = !place.addresses.is_empty() && !is_backend_behind(target, alias, &ours);
-            counts.then_some(LiveLink { network, target, addresses: &place.addresses })
-        })?;
-
-        // A link chooses the container. The name stays on the network that has it without the link, since rules may
-        // admit only that subnet. But a link on a bridge wins, wherever a bridge can.
         let with_name: Vec<&EndpointZone> = ours.iter().copied().filter(|our| our.zone.has(&name)).collect();
-        let is_on_bridge = ours.iter().all(|our| our.endpoint != link.network.endpoint);
-        if is_on_bridge && with_name.iter().all(|our| our.is_ordered) {
-            return Some(link.addresses.to_vec());
-        }
-        let usual = first_place_of(link.target, client, &with_name);
-        Some(usual.map_or(link.addresses, |place| &place.addresses).to_vec())
+        client.networks.iter().find_map(|network| {
+            let (alias, targets) = network.link_called(&name)?;
+            let mut addresses = Vec::new();
+            for (target, place) in targets.iter().filter_map(|target| described.container_called(target, network)) {
+                // Compose links a service's name to its backends. Clients must still get the virtual IP.
+                if is_backend_behind(target, alias, &ours) {
+                    continue;
+                }
+                // The name stays on the network that has it without the link, since rules may admit only that subnet.
+                addresses.extend(&first_place_of(target, client, &with_name).unwrap_or(place).addresses);
+            }
+            Some(addresses).filter(|addresses| !addresses.is_empty())
+        })
     }
 
     /// Whether Docker's resolver must answer a query, although we have an answer. Only queries for addresses
     /// qualify: Docker would send the other types upstream.
     pub(super) fn comes_first(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
-        // Where the cluster is no rival, Docker resolves its links itself. Its order of networks varies by version.
-        if self.resolve_link(sandbox, query).is_some() {
-            return name_in_address_query(query).is_some_and(|name| self.is_only_alias(sandbox, &name));
-        }
         let described = self.described.borrow();
         if described.ids_by_name.is_empty() {
             return false;
@@ -301,12 +285,6 @@ impl EngineNames {
         client.networks.iter().flat_map(|network| described.holders_on(network, &name)).collect()
     }
 
-    /// Whether a link's `name` means nothing in the cluster. One with a dot may name a network.
-    fn is_only_alias(&self, sandbox: NamespaceId, name: &str) -> bool {
-        let sandboxes = self.sandboxes.load();
-        !name.contains('.') && sandboxes.get(&sandbox).into_iter().flatten().all(|our| !our.zone.has(name))
-    }
-
     /// Until when queries wait for the first list. `None` if it is there, or dockerd has been silent for too long.
     fn first_list_deadline(&self, described: &DescribedContainers) -> Option<Instant> {
         let deadline = described.last_answer.unwrap_or(self.started) + DESCRIPTION_TIMEOUT;
@@ -372,8 +350,8 @@ fn is_backend_behind(container: &EngineContainer, name: &str, ours: &[&EndpointZ
 }
 
 impl JoinedNetwork {
-    /// The alias and the target of the link that `name` means here: `alias`, or `alias.network`.
-    fn link_called(&self, name: &str) -> Option<(&String, &String)> {
+    /// The alias and the targets of the link that `name` means here: `alias`, or `alias.network`.
+    fn link_called(&self, name: &str) -> Option<(&String, &BTreeSet<String>)> {
         let unqualified = || name.strip_suffix(&self.name.to_ascii_lowercase())?.strip_suffix('.');
         self.links.get_key_value(name).or_else(|| self.links.get_key_value(unqualified()?))
     }
@@ -578,7 +556,7 @@ mod tests {
         let names = front_among(&[]);
         let mut front = container("front", &["proxy", "cloud"], &[]);
         for network in &mut front.networks {
-            network.links = links.iter().map(|(alias, target)| (alias.to_string(), target.to_string())).collect();
+            network.links = links.iter().map(|(alias, to)| (alias.to_string(), [to.to_string()].into())).collect();
         }
         names.describe(front);
         names
@@ -609,55 +587,47 @@ mod tests {
         }
     }
 
-    /// The front and its link's target are on `networks`, whose subnets are numbered in that order. The first `linked`
-    /// of them have the link, and `backend` and `frontend` are ours.
-    fn linked_on(networks: &[&str], linked: usize, is_ordered: bool) -> EngineNames {
-        let ours = ["backend", "frontend"].map(|network| EndpointZone { is_ordered, ..front_on(network) });
-        let names = starting(ours.into());
+    /// The front and the replicas that it links to as `app` are on `networks`, whose subnets are numbered in that
+    /// order. The first `linked` of them have the link. All but `bridge` are ours.
+    fn linked_on(networks: &[&str], linked: usize, replicas: u8) -> EngineNames {
+        let ours = networks.iter().filter(|network| **network != "bridge");
+        let names = starting(ours.map(|network| front_on(network)).collect());
         let mut front = container("front", networks, &[]);
-        for network in &mut front.networks[..linked] {
-            network.links = ["app", "alias"].map(|alias| (alias.to_owned(), "shop-app".to_owned())).into();
+        for replica in 1..=replicas {
+            let mut target = container(&format!("shop-app-{replica}"), networks, &[]);
+            for (subnet, network) in (0..).zip(&mut target.networks) {
+                network.addresses = vec![IpAddr::from([10, 0, subnet, replica])];
+            }
+            for network in &mut front.networks[..linked] {
+                network.links.entry("app".to_owned()).or_default().insert(target.name.clone());
+            }
+            names.describe(target);
         }
-        let mut target = container("shop-app", networks, &[]);
-        for (subnet, network) in (0..).zip(&mut target.networks) {
-            network.addresses = vec![IpAddr::from([10, 0, subnet, 2])];
-        }
-
         names.describe(front);
-        names.describe(target);
         names
     }
 
     #[test]
-    fn a_link_does_not_move_a_name_to_another_of_our_networks() {
-        // Docker ranks an internal backend last.
-        for (networks, linked, is_ordered, expected) in [
-            (&["frontend", "backend"][..], 2, true, "10.0.1.2"),
-            (&["frontend", "backend"], 1, true, "10.0.1.2"),
-            (&["bridge", "frontend", "backend"], 3, true, "10.0.0.2"),
-            (&["bridge", "frontend", "backend"], 3, false, "10.0.2.2"),
+    fn a_link_does_not_move_a_name_to_another_network() {
+        // Docker ranks an internal backend last, and our resolver ignores the case of a network's name.
+        for (networks, linked, expected) in [
+            (&["frontend", "backend"][..], 2, "10.0.1.1"),
+            (&["frontend", "backend"], 1, "10.0.1.1"),
+            (&["Frontend", "backend"], 2, "10.0.1.1"),
+            (&["bridge", "frontend", "backend"], 3, "10.0.2.1"),
+            (&["bridge", "frontend", "backend"], 1, "10.0.2.1"),
         ] {
-            let addresses = linked_on(networks, linked, is_ordered).resolve_link(FRONT, &query("app"));
-            assert_eq!(addresses, Some(vec![expected.parse().unwrap()]), "{networks:?} {linked} {is_ordered}");
+            let addresses = linked_on(networks, linked, 1).resolve_link(FRONT, &query("app"));
+            assert_eq!(addresses, Some(vec![expected.parse().unwrap()]), "{networks:?} {linked}");
         }
     }
 
     #[test]
-    fn a_link_takes_the_networks_in_the_order_of_our_resolver() {
-        // The resolver ignores the case of a network's name.
-        let names = linked_on(&["Frontend", "backend"], 2, true);
-        names.sandboxes.store(Arc::new([(FRONT, vec![front_on("Frontend"), front_on("backend")])].into()));
-        assert_eq!(names.resolve_link(FRONT, &query("app")), Some(vec!["10.0.1.2".parse().unwrap()]));
-    }
-
-    #[test]
-    fn docker_resolves_a_link_whose_alias_the_cluster_lacks() {
-        let names = linked_on(&["frontend", "backend"], 2, true);
-        for (name, expected) in [("alias", true), ("app", false), ("app.backend", false)] {
-            assert_eq!(names.comes_first(FRONT, &query(name)), expected, "{name}");
-        }
-        // Under rules, and if Docker fails.
-        assert_eq!(names.resolve_link(FRONT, &query("alias")), Some(vec!["10.0.0.2".parse().unwrap()]));
+    fn a_link_leads_to_all_replicas_that_run() {
+        let names = linked_on(&["backend"], 1, 3);
+        names.forget("shop-app-2");
+        let expected = ["10.0.0.1", "10.0.0.3"].map(|address| address.parse().unwrap());
+        assert_eq!(names.resolve_link(FRONT, &query("app")), Some(expected.into()));
     }
 
     #[test]

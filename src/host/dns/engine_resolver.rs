@@ -199,9 +199,8 @@ impl EngineRelay {
 
     /// Decides about a query while [`EngineRelay::is_engine_in_path`].
     fn route(&self, transport: DnsTransport, query: &[u8]) -> EngineRoute {
-        let is_engine_first = || self.service.engine_names.comes_first(self.redirect.identity, query);
         match self.service.propose(&self.client, transport, query) {
-            DnsVerdict::Answer(answer) if is_final(&answer) && !is_engine_first() => {
+            DnsVerdict::Answer(answer) if is_final(&answer) && !self.is_engine_first(query) => {
                 self.service.observe(&self.client, &answer, None);
                 EngineRoute::Answer(answer)
             }
@@ -213,6 +212,18 @@ impl EngineRelay {
             DnsVerdict::Forward(_) => EngineRoute::Engine { query: query.to_vec(), fallback: None },
             _ => EngineRoute::Drop,
         }
+    }
+
+    /// Whether the engine must answer a query, although we could.
+    fn is_engine_first(&self, query: &[u8]) -> bool {
+        let (names, sandbox) = (&self.service.engine_names, self.redirect.identity);
+        // The engine knows links too, and keeps the names that it would get without them. We could not imitate it:
+        // its order of networks varies by version.
+        let is_ours_only_by_link = || {
+            names.resolve_link(sandbox, query).is_some()
+                && !self.service.answer_without_links(&self.client, query).is_some_and(|answer| is_final(&answer))
+        };
+        names.comes_first(sandbox, query) || is_ours_only_by_link()
     }
 
     /// Whether [`EngineRelay::route`] can decide about a query without a wait.

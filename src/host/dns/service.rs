@@ -169,6 +169,14 @@ impl DnsResponder {
         dns::answer(view, transport, message, seed)
     }
 
+    /// What a client would get if it had no links. `None` if we would forward or drop the message.
+    pub(super) fn answer_without_links(&self, client: &DnsClient, message: &[u8]) -> Option<Vec<u8>> {
+        match dns::answer(&self.adapt(client, self.view(client)?), DnsTransport::Tcp, message, 0) {
+            DnsVerdict::Answer(answer) => Some(answer),
+            DnsVerdict::Forward(_) | DnsVerdict::Drop => None,
+        }
+    }
+
     /// Keeps a client's final answer for `flows`. Call this before it is sent, so that the connection that follows
     /// finds its name.
     pub(super) fn observe(&self, client: &DnsClient, answer: &[u8], refusal: Option<NameRefusal>) {
