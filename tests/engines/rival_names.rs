@@ -184,14 +184,16 @@ fn a_link_loses_no_replica_and_no_address_family() {
     host.run("vxmesh network create back --subnet 10.8.0.0/24");
     host.run("vxmesh network create six --internal --subnet 10.9.0.0/24 --subnet fd09::/64");
     eventually(host, "docker network inspect back six");
-    for number in 1..=2 {
-        let place = format!("--network back --ip 10.8.0.1{number} --network-alias web");
-        host.run(&format!("docker run --detach --name web-{number} {place} busybox web"));
+    let service = "--label com.docker.compose.project=shop --label com.docker.compose.service=web";
+    let one_off = "--label com.docker.compose.oneoff=True";
+    for (number, options) in [(1, "--network-alias web"), (2, "--network-alias web"), (3, one_off)] {
+        let place = format!("--network back --ip 10.8.0.1{number}");
+        host.run(&format!("docker run --detach --name web-{number} {service} {place} {options} busybox web"));
     }
     host.run("docker network connect --ip6 fd09::11 six web-1");
 
-    // The replicas' links are as Compose writes them.
-    let replicas = "--link web-1:web --link web-2:web --link web-2:web-1 --link web-1:web-2";
+    // Compose writes such links when it has missed the first replica.
+    let replicas = "--link web-2:web --link web-2:web-1";
     let aliases = "--link web-1:first --link web-1:first.test";
     host.run(&format!("docker create --name front --network back {replicas} {aliases} busybox web"));
     host.run(&format!("docker network connect {aliases} six front; docker start front"));

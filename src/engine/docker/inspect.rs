@@ -20,6 +20,7 @@ use super::paths::is_same_socket;
 use super::state::DockerDriver;
 use crate::client::encode;
 use crate::engine::containers::nullable;
+use crate::host::dns::ComposeService;
 
 /// Restart policies by which a container runs whenever dockerd does.
 const PERSISTENT_RESTART_POLICIES: [&str; 2] = ["always", "unless-stopped"];
@@ -239,11 +240,6 @@ impl DockerEndpointSettings {
             let alias = alias.rsplit_once('/').map_or(alias, |(_, last)| last);
             targets.entry(alias.to_owned()).or_default().insert(target.trim_start_matches('/').to_owned());
         }
-
-        // A linked container keeps its own name. Compose deals the replicas' names out in any order: `web-3:web-1`.
-        for name in targets.values().flatten().cloned().into_set() {
-            targets.entry(name.clone()).and_modify(|targets| *targets = [name].into());
-        }
         targets
     }
 }
@@ -251,6 +247,13 @@ impl DockerEndpointSettings {
 impl ContainerInspect {
     pub(super) fn networks(&self) -> impl Iterator<Item = &DockerNetworkId> {
         self.network_settings.networks.values().map(|joined| &joined.network)
+    }
+
+    /// A container of `compose run` is no replica: it lacks its service's name.
+    pub(super) fn replica_of(&self) -> Option<ComposeService> {
+        let labels = &self.config.labels;
+        let (project, name) = (labels.get(COMPOSE_PROJECT_LABEL)?, labels.get(COMPOSE_SERVICE_LABEL)?);
+        (!is_one_off(labels)).then(|| ComposeService { project: project.clone(), name: name.clone() })
     }
 
     /// The aliases that the user has chosen for the container on a network. Docker and Compose list theirs among them.

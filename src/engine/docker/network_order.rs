@@ -60,8 +60,13 @@ impl DockerDriver {
             let backend = networks.iter().find_map(|network| node.labelled_backend(&network.endpoint));
             backend.map(|backend| backend.service.clone())
         });
-        let name = container.name.trim_start_matches('/').to_owned();
-        self.control.engine_names().describe(EngineContainer { id: container.id.to_string(), name, service, networks });
+        self.control.engine_names().describe(EngineContainer {
+            id: container.id.to_string(),
+            name: container.name.trim_start_matches('/').to_owned(),
+            service,
+            replica_of: container.replica_of(),
+            networks,
+        });
     }
 
     /// Whether a network is known to be internal: from dockerd's list, or else from the cluster's record.
@@ -183,12 +188,6 @@ mod tests {
     fn links_are_read_in_all_of_dockers_forms() {
         let found = settings(json!({ "Links": ["Cache", "db-1:db", "db-2:DB", "/old:/web/legacy"] })).link_targets();
         assert_eq!(json!(found), json!({ "cache": ["cache"], "db": ["db-1", "db-2"], "legacy": ["old"] }));
-    }
-
-    #[test]
-    fn a_linked_replica_keeps_its_own_name() {
-        let found = settings(json!({ "Links": ["web-2:web-1", "web-1:web-2"] })).link_targets();
-        assert_eq!(json!(found), json!({ "web-1": ["web-1"], "web-2": ["web-2"] }));
     }
 
     #[test]

@@ -30,8 +30,16 @@ pub(crate) struct EngineContainer {
     pub(crate) name: String,
     /// The name of the service of which it is a backend.
     pub(crate) service: Option<String>,
+    pub(crate) replica_of: Option<ComposeService>,
     /// In the order of Docker's resolver.
     pub(crate) networks: Vec<JoinedNetwork>,
+}
+
+/// A service of a Compose file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ComposeService {
+    pub(crate) project: String,
+    pub(crate) name: String,
 }
 
 /// A container's place on one network, of any driver.
@@ -54,6 +62,9 @@ pub(crate) struct NameHolder {
     pub(crate) container: Arc<EngineContainer>,
     pub(crate) network: String,
 }
+
+/// A container, and its place on one network.
+type NetworkMember<'a> = (&'a EngineContainer, &'a JoinedNetwork);
 
 /// One of our endpoints in a sandbox.
 #[derive(Debug)]
@@ -192,7 +203,7 @@ impl EngineNames {
         client.networks.iter().find_map(|network| {
             let (alias, targets) = network.link_called(&name)?;
             let mut addresses = Vec::new();
-            for (target, place) in targets.iter().filter_map(|target| described.container_called(target, network)) {
+            for (target, place) in described.linked_containers(network, alias, targets) {
                 // Compose links a service's name to its backends. Clients must still get the virtual IP.
                 if is_backend_behind(target, alias, &ours) {
                     continue;
@@ -387,13 +398,37 @@ impl DescribedContainers {
         Some(Arc::unwrap_or_clone(container))
     }
 
-    /// The container that a link on `network` means by `target`, and its place there.
-    fn container_called(&self, target: &str, network: &JoinedNetwork) -> Option<(&EngineContainer, &JoinedNetwork)> {
-        self.by_id.values().find_map(|container| {
-            let joined = container.networks.iter().find(|joined| joined.id == network.id)?;
-            let has_name =
-                container.name.eq_ignore_ascii_case(target) || joined.dns_names.iter().any(|it| it == target);
-            if has_name { Some((&**container, joined)) } else { None }
+    /// The containers that the links with `alias` on `network` lead to.
+    fn linked_containers(
+        &self,
+        network: &JoinedNetwork,
+        alias: &str,
+        targets: &BTreeSet<String>,
+    ) -> Vec<NetworkMember<'_>> {
+        let listed: Vec<_> = targets.iter().filter_map(|target| self.container_called(target, network)).collect();
+
+        // Compose's links to a scaled service can lack replicas, and mix up their names: `shop-web-3:shop-web-1`. So
+        // the service's name and its replicas' names keep their meaning.
+        let is_replica_called_so = |(container, _): &NetworkMember| {
+            let Some(service) = &container.replica_of else { return false };
+            let has_name = service.name.eq_ignore_ascii_case(alias) || container.name.eq_ignore_ascii_case(alias);
+            has_name && listed.iter().any(|(target, _)| target.replica_of == container.replica_of)
+        };
+        let replicas: Vec<_> = self.members_of(&network.id).filter(is_replica_called_so).collect();
+        if replicas.is_empty() { listed } else { replicas }
+    }
+
+    /// The container that a link on `network` means by `target`.
+    fn container_called(&self, target: &str, network: &JoinedNetwork) -> Option<NetworkMember<'_>> {
+        self.members_of(&network.id).find(|(container, place)| {
+            container.name.eq_ignore_ascii_case(target) || place.dns_names.iter().any(|name| name == target)
+        })
+    }
+
+    fn members_of<'a>(&'a self, network_id: &str) -> impl Iterator<Item = NetworkMember<'a>> {
+        self.by_id.values().filter_map(move |container| {
+            let place = container.networks.iter().find(|joined| joined.id == network_id)?;
+            Some((&**container, place))
         })
     }
 
@@ -440,7 +475,7 @@ mod tests {
             links: BTreeMap::new(),
         };
         let networks = networks.iter().map(joined).collect();
-        EngineContainer { id: name.to_owned(), name: name.to_owned(), service: None, networks }
+        EngineContainer { id: name.to_owned(), name: name.to_owned(), service: None, replica_of: None, networks }
     }
 
     /// The front's endpoint on a network with the containers `app` and `wiki`, and the service `web` or `www`.
@@ -628,6 +663,22 @@ mod tests {
         names.forget("shop-app-2");
         let expected = ["10.0.0.1", "10.0.0.3"].map(|address| address.parse().unwrap());
         assert_eq!(names.resolve_link(FRONT, &query("app")), Some(expected.into()));
+    }
+
+    #[test]
+    fn replicas_keep_their_names_whatever_compose_has_listed() {
+        let names = front_with_links(&[("app", "shop-app-2"), ("shop-app-1", "shop-app-2"), ("wiki", "shop-app-2")]);
+        for (project, number) in [("shop", 1), ("shop", 2), ("blog", 3)] {
+            let mut replica = container(&format!("{project}-app-{number}"), &["proxy"], &[]);
+            replica.replica_of = Some(ComposeService { project: project.to_owned(), name: "app".to_owned() });
+            replica.networks[0].addresses = vec![IpAddr::from([10, 0, 0, number])];
+            names.describe(replica);
+        }
+
+        for (name, numbers) in [("app", &[1, 2][..]), ("shop-app-1", &[1]), ("wiki", &[2])] {
+            let expected = numbers.iter().map(|number| IpAddr::from([10, 0, 0, *number])).collect();
+            assert_eq!(names.resolve_link(FRONT, &query(name)), Some(expected), "{name}");
+        }
     }
 
     #[test]

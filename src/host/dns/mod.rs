@@ -70,7 +70,7 @@ use bridge::BridgeResolvers;
 use bridge_watch::BridgeWatch;
 pub(crate) use client::DnsClient;
 pub(crate) use container_files::ResolverFiles;
-pub(crate) use engine_names::{EngineContainer, EngineNames, JoinedNetwork, NameHolder};
+pub(crate) use engine_names::{ComposeService, EngineContainer, EngineNames, JoinedNetwork, NameHolder};
 use engine_port::EngineRedirect;
 use engine_resolver::EngineDnsSockets;
 pub(crate) use gateway_files::{GatewayResolvConfs, NetworkGateways};
