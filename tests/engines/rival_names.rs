@@ -185,8 +185,7 @@ fn a_link_loses_no_replica_and_no_address_family() {
     host.run("vxmesh network create six --internal --subnet 10.9.0.0/24 --subnet fd09::/64");
     eventually(host, "docker network inspect back six");
     let service = "--label com.docker.compose.project=shop --label com.docker.compose.service=web";
-    let one_off = "--label com.docker.compose.oneoff=True";
-    for (number, options) in [(1, "--network-alias web"), (2, "--network-alias web"), (3, one_off)] {
+    for (number, options) in [(1, "--network-alias web"), (2, "--network-alias web"), (3, "")] {
         let place = format!("--network back --ip 10.8.0.1{number}");
         host.run(&format!("docker run --detach --name web-{number} {service} {place} {options} busybox web"));
     }

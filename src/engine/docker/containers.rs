@@ -391,10 +391,11 @@ mod tests {
             name: "cloud".into(),
             endpoint: Id([1; 32]),
             dns_names,
+            aliases: Vec::new(),
             addresses: Vec::new(),
             links: Default::default(),
         };
-        names.describe(EngineContainer { id, name, service: None, replica_of: None, networks: vec![bridge] });
+        names.describe(EngineContainer { id, name, service: None, compose_service: None, networks: vec![bridge] });
 
         // The stream has ended, so `follow_events` returns as soon as the inspection has timed out.
         let (_sender, mut is_restored) = watch::channel(true);

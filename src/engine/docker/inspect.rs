@@ -249,11 +249,10 @@ impl ContainerInspect {
         self.network_settings.networks.values().map(|joined| &joined.network)
     }
 
-    /// A container of `compose run` is no replica: it lacks its service's name.
-    pub(super) fn replica_of(&self) -> Option<ComposeService> {
+    pub(super) fn compose_service(&self) -> Option<ComposeService> {
         let labels = &self.config.labels;
         let (project, name) = (labels.get(COMPOSE_PROJECT_LABEL)?, labels.get(COMPOSE_SERVICE_LABEL)?);
-        (!is_one_off(labels)).then(|| ComposeService { project: project.clone(), name: name.clone() })
+        Some(ComposeService { project: project.clone(), name: name.clone() })
     }
 
     /// The aliases that the user has chosen for the container on a network. Docker and Compose list theirs among them.

@@ -51,6 +51,7 @@ impl DockerDriver {
                 endpoint: ids::endpoint(&settings.endpoint),
                 // Our own zones have the names on our networks.
                 dns_names: if is_ours { Vec::new() } else { dns_names(container, name, settings) },
+                aliases: settings.aliases.clone().unwrap_or_default(),
                 addresses: [&settings.ipv4, &settings.ipv6].into_iter().filter_map(|ip| ip.parse().ok()).collect(),
                 links: settings.link_targets(),
             });
@@ -64,7 +65,7 @@ impl DockerDriver {
             id: container.id.to_string(),
             name: container.name.trim_start_matches('/').to_owned(),
             service,
-            replica_of: container.replica_of(),
+            compose_service: container.compose_service(),
             networks,
         });
     }

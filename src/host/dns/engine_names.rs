@@ -30,7 +30,7 @@ pub(crate) struct EngineContainer {
     pub(crate) name: String,
     /// The name of the service of which it is a backend.
     pub(crate) service: Option<String>,
-    pub(crate) replica_of: Option<ComposeService>,
+    pub(crate) compose_service: Option<ComposeService>,
     /// In the order of Docker's resolver.
     pub(crate) networks: Vec<JoinedNetwork>,
 }
@@ -51,6 +51,8 @@ pub(crate) struct JoinedNetwork {
     pub(crate) endpoint: Id,
     /// The container's names that only Docker's resolver knows, in lower case. Empty on a network of ours.
     pub(crate) dns_names: Vec<String>,
+    /// Also on a network of ours.
+    pub(crate) aliases: Vec<String>,
     pub(crate) addresses: Vec<IpAddr>,
     /// The names of the links' targets, by their alias. Both are in lower case.
     pub(crate) links: BTreeMap<String, BTreeSet<String>>,
@@ -206,7 +208,7 @@ impl EngineNames {
             for (target, place) in described.linked_containers(network, alias, targets) {
                 // Compose links a service's name to its backends. Clients must still get the virtual IP.
                 if is_backend_behind(target, alias, &ours) {
-                    continue;
+                    return None;
                 }
                 // The name stays on the network that has it without the link, since rules may admit only that subnet.
                 addresses.extend(&first_place_of(target, client, &with_name).unwrap_or(place).addresses);
@@ -406,16 +408,21 @@ impl DescribedContainers {
         targets: &BTreeSet<String>,
     ) -> Vec<NetworkMember<'_>> {
         let listed: Vec<_> = targets.iter().filter_map(|target| self.container_called(target, network)).collect();
+        let services: Vec<_> = listed.iter().filter_map(|(target, _)| target.compose_service.as_ref()).collect();
 
-        // Compose's links to a scaled service can lack replicas, and mix up their names: `shop-web-3:shop-web-1`. So
-        // the service's name and its replicas' names keep their meaning.
-        let is_replica_called_so = |(container, _): &NetworkMember| {
-            let Some(service) = &container.replica_of else { return false };
-            let has_name = service.name.eq_ignore_ascii_case(alias) || container.name.eq_ignore_ascii_case(alias);
-            has_name && listed.iter().any(|(target, _)| target.replica_of == container.replica_of)
-        };
-        let replicas: Vec<_> = self.members_of(&network.id).filter(is_replica_called_so).collect();
-        if replicas.is_empty() { listed } else { replicas }
+        // Compose's links to a scaled service can lack replicas, and mix up their names: `shop-web-3:shop-web-1`. So if
+        // the service has the name anyway, the link only hides the namesakes outside its project.
+        let mut holders = Vec::new();
+        let mut is_name_of_target = false;
+        for (container, place) in self.members_of(&network.id) {
+            let Some(own) = &container.compose_service else { continue };
+            let has_name = place.aliases.iter().chain([&container.name]).any(|name| name.eq_ignore_ascii_case(alias));
+            if has_name && services.iter().any(|service| service.project == own.project) {
+                holders.push((container, place));
+                is_name_of_target |= services.contains(&own);
+            }
+        }
+        if is_name_of_target { holders } else { listed }
     }
 
     /// The container that a link on `network` means by `target`.
@@ -471,11 +478,12 @@ mod tests {
             name: network.to_string(),
             endpoint: endpoint(name, network),
             dns_names: dns_names.iter().map(ToString::to_string).collect(),
+            aliases: Vec::new(),
             addresses: vec![LOCAL_ADDRESS.parse().unwrap()],
             links: BTreeMap::new(),
         };
         let networks = networks.iter().map(joined).collect();
-        EngineContainer { id: name.to_owned(), name: name.to_owned(), service: None, replica_of: None, networks }
+        EngineContainer { id: name.to_owned(), name: name.to_owned(), service: None, compose_service: None, networks }
     }
 
     /// The front's endpoint on a network with the containers `app` and `wiki`, and the service `web` or `www`.
@@ -666,16 +674,26 @@ mod tests {
     }
 
     #[test]
-    fn replicas_keep_their_names_whatever_compose_has_listed() {
-        let names = front_with_links(&[("app", "shop-app-2"), ("shop-app-1", "shop-app-2"), ("wiki", "shop-app-2")]);
-        for (project, number) in [("shop", 1), ("shop", 2), ("blog", 3)] {
-            let mut replica = container(&format!("{project}-app-{number}"), &["proxy"], &[]);
-            replica.replica_of = Some(ComposeService { project: project.to_owned(), name: "app".to_owned() });
-            replica.networks[0].addresses = vec![IpAddr::from([10, 0, 0, number])];
-            names.describe(replica);
+    fn a_link_to_a_services_own_name_hides_only_other_projects() {
+        let aliases = ["app", "www", "shop-app-1", "wiki"];
+        let names = front_with_links(&aliases.map(|alias| (alias, "shop-app-2")));
+        for (number, project, service, aliases) in [
+            (1, "shop", "app", &["app", "www"][..]),
+            (2, "shop", "app", &["app", "www"]),
+            (3, "shop", "canary", &["app"]),
+            // `docker run` has taken these labels from an image that Compose has built.
+            (4, "shop", "app", &[]),
+            (5, "blog", "app", &["app", "www"]),
+            (6, "shop", "wiki", &["wiki"]),
+        ] {
+            let mut member = container(&format!("{project}-{service}-{number}"), &["proxy"], &[]);
+            member.compose_service = Some(ComposeService { project: project.to_owned(), name: service.to_owned() });
+            member.networks[0].aliases = aliases.iter().map(ToString::to_string).collect();
+            member.networks[0].addresses = vec![IpAddr::from([10, 0, 0, number])];
+            names.describe(member);
         }
 
-        for (name, numbers) in [("app", &[1, 2][..]), ("shop-app-1", &[1]), ("wiki", &[2])] {
+        for (name, numbers) in [("app", &[1, 2, 3][..]), ("www", &[1, 2]), ("shop-app-1", &[1]), ("wiki", &[2])] {
             let expected = numbers.iter().map(|number| IpAddr::from([10, 0, 0, *number])).collect();
             assert_eq!(names.resolve_link(FRONT, &query(name)), Some(expected), "{name}");
         }
