@@ -1,0 +1,350 @@
+//! The names on Docker's own networks, and when they come before the cluster's.
+//!
+//! A Compose project's front container is on the project's bridge, and on a shared network of ours. Both may have an
+//! `app`. Docker's resolver takes the container's networks in a fixed order, and so must we. It cannot simply be asked
+//! first: it sends the names that it lacks upstream. So it gets only the names that dockerd has listed on a network
+//! that comes before all of ours with that name.
+
+mod links;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use vxmesh_controlplane::dns::{DnsZone, name_in_address_query};
+use vxmesh_controlplane::node::{NamespaceId, NodeState};
+use vxmesh_controlplane::tables::Id;
+
+pub(crate) use self::links::ComposeService;
+
+/// How long a query waits for a dockerd that is silent. musl asks again after 2.5 s.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A running container, as dockerd describes it.
+#[derive(Clone, Debug)]
+pub(crate) struct EngineContainer {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    /// The name of the service of which it is a backend.
+    pub(crate) service: Option<String>,
+    pub(crate) compose_service: Option<ComposeService>,
+    /// In the order of Docker's resolver.
+    pub(crate) networks: Vec<JoinedNetwork>,
+}
+
+/// A container's place on one network, of any driver.
+#[derive(Clone, Debug)]
+pub(crate) struct JoinedNetwork {
+    /// Docker's id of the network.
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) endpoint: Id,
+    /// The container's names that only Docker's resolver knows, in lower case. Empty on a network of ours.
+    pub(crate) dns_names: Vec<String>,
+    /// Also on a network of ours.
+    pub(crate) aliases: Vec<String>,
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The names of the links' targets, by their alias. Both are in lower case.
+    pub(crate) links: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// A container that has a name on one of Docker's own networks.
+#[derive(Clone, Debug)]
+pub(crate) struct NameHolder {
+    pub(crate) container: Arc<EngineContainer>,
+    pub(crate) network: String,
+}
+
+/// One of our endpoints in a sandbox.
+#[derive(Debug)]
+struct EndpointZone {
+    endpoint: Id,
+    zone: Arc<DnsZone>,
+    /// Whether the network has a place in the order of Docker's resolver. One of `vxmesh attach` has none, and Swarm's
+    /// always come first.
+    is_ordered: bool,
+    /// Whether dockerd has made the endpoint, and will describe it.
+    is_of_engine: bool,
+}
+
+/// What dockerd has described.
+#[derive(Debug, Default)]
+struct DescribedContainers {
+    by_id: BTreeMap<String, Arc<EngineContainer>>,
+    by_endpoint: BTreeMap<Id, Arc<EngineContainer>>,
+    /// The ids of the containers with each of [`JoinedNetwork::dns_names`].
+    ids_by_name: BTreeMap<String, BTreeSet<String>>,
+    /// The aliases of all known links, also of containers that have not started yet.
+    link_aliases: BTreeSet<String>,
+    /// Whether dockerd has described all its containers since the daemon's start, or was found to be away.
+    is_first_list_done: bool,
+    /// When dockerd has last answered a request for that list.
+    last_answer: Option<Instant>,
+}
+
+/// Decides which queries go to Docker's resolver although the cluster has their name.
+#[derive(Debug)]
+pub(crate) struct EngineNames {
+    described: watch::Sender<DescribedContainers>,
+    sandboxes: ArcSwap<BTreeMap<NamespaceId, Vec<EndpointZone>>>,
+    started: Instant,
+}
+
+impl Default for EngineNames {
+    fn default() -> EngineNames {
+        EngineNames { described: watch::Sender::default(), sandboxes: ArcSwap::default(), started: Instant::now() }
+    }
+}
+
+impl EngineNames {
+    /// Adds a container, or replaces its description. That ends the wait of its queries, so its neighbours on Docker's
+    /// own networks must be described by the time that the caller yields.
+    pub(crate) fn describe(&self, container: EngineContainer) {
+        self.described.send_modify(|described| {
+            described.remove(&container.id);
+            described.insert(container);
+        });
+    }
+
+    /// Replaces the names for which a new container waits until it is described, because they may be its links.
+    pub(crate) fn expect_links(&self, aliases: BTreeSet<String>) {
+        self.described.send_modify(|described| described.link_aliases = aliases);
+    }
+
+    /// Takes a container off a network. Both ids are Docker's.
+    pub(crate) fn disconnect(&self, container: &str, network: &str) {
+        self.described.send_modify(|described| {
+            let Some(mut container) = described.remove(container) else { return };
+            container.networks.retain(|joined| joined.id != network);
+            described.insert(container);
+        });
+    }
+
+    pub(crate) fn forget(&self, container: &str) {
+        self.described.send_modify(|described| drop(described.remove(container)));
+    }
+
+    #[cfg(test)]
+    pub(crate) async fn wait_until_described(&self, container: &str, is_described: bool) {
+        let _ = self.described.subscribe().wait_for(|all| all.by_id.contains_key(container) == is_described).await;
+    }
+
+    /// Whether dockerd has neither described its containers since the daemon's start, nor been found to be away.
+    pub(crate) fn lacks_first_list(&self) -> bool {
+        !self.described.borrow().is_first_list_done
+    }
+
+    /// Says that the first list makes progress, so queries go on waiting for it. On a busy host with many containers,
+    /// it takes longer than [`DESCRIPTION_TIMEOUT`].
+    pub(crate) fn note_answer(&self) {
+        // Wakes nobody: a waiting query looks again at its deadline.
+        self.described.send_if_modified(|described| {
+            described.last_answer = Some(Instant::now());
+            false
+        });
+    }
+
+    /// Says that all running containers are described.
+    pub(crate) fn finish_list(&self) {
+        self.described.send_modify(|described| described.is_first_list_done = true);
+    }
+
+    /// Forgets all containers when dockerd is gone. Its resolver is gone with it, so the cluster answers meanwhile.
+    pub(crate) fn clear(&self) {
+        self.described.send_replace(DescribedContainers { is_first_list_done: true, ..Default::default() });
+    }
+
+    /// Replaces the zones of each sandbox. `zones` has them by the network's id.
+    pub(super) fn publish(&self, node: &NodeState, zones: &BTreeMap<Id, Arc<DnsZone>>) {
+        let mut sandboxes: BTreeMap<NamespaceId, Vec<EndpointZone>> = BTreeMap::new();
+        for (id, attachment) in &node.attachments {
+            let Some(endpoint) = node.tables.get_endpoint(id) else { continue };
+            let Some(zone) = zones.get(&endpoint.network) else { continue };
+
+            let is_ordered = attachment.engine && !zone.is_of_swarm();
+            let endpoints = sandboxes.entry(attachment.namespace).or_default();
+            endpoints.push(EndpointZone {
+                endpoint: *id,
+                zone: zone.clone(),
+                is_ordered,
+                is_of_engine: attachment.engine,
+            });
+        }
+        self.sandboxes.store(Arc::new(sandboxes));
+    }
+
+    /// Whether Docker's resolver must answer a query, although we have an answer. Only queries for addresses
+    /// qualify: Docker would send the other types upstream.
+    pub(super) fn comes_first(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
+        let described = self.described.borrow();
+        if described.ids_by_name.is_empty() {
+            return false;
+        }
+        let Some(name) = name_in_address_query(query) else { return false };
+        let sandboxes = self.sandboxes.load();
+        let ours = endpoints_that_may_yield(&sandboxes, sandbox, &name);
+        let Some(client) = ours.first().and_then(|first| described.by_endpoint.get(&first.endpoint)) else {
+            return false;
+        };
+
+        let is_before_ours = |network: &&JoinedNetwork| ours.iter().all(|our| our.endpoint != network.endpoint);
+        for network in client.networks.iter().take_while(is_before_ours) {
+            let holders = described.holders_on(network, &name);
+            // A service's own backends have its name on their project's bridge too. Clients must still get the virtual
+            // IP, or they would lose the health checks and the backends on other hosts.
+            if !holders.is_empty() {
+                return holders.iter().any(|holder| !is_backend_behind(&holder.container, &name, &ours));
+            }
+        }
+        false
+    }
+
+    /// Whether the links, or [`EngineNames::comes_first`], cannot be told yet. A container's process starts before
+    /// dockerd describes it, and nginx keeps the first address that it gets. After a restart of the daemon, no
+    /// container is described.
+    pub(super) fn is_undecided(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
+        self.must_wait_for_description(&self.described.borrow(), sandbox, query)
+    }
+
+    /// Waits while [`EngineNames::is_undecided`], but not for a dockerd that hangs or is still starting.
+    pub(super) async fn settle(&self, sandbox: NamespaceId, query: &[u8]) {
+        self.wait_while(|described| self.must_wait_for_description(described, sandbox, query)).await;
+    }
+
+    /// Holds back a query for a name that may be a link's alias, until dockerd has described the container that asks.
+    /// It replaces [`EngineNames::settle`] where rules have blocked Docker's resolver, so that only links matter.
+    pub(super) async fn settle_links(&self, sandbox: NamespaceId, query: &[u8]) {
+        let Some(name) = name_in_address_query(query) else { return };
+        // After a restart, any name without a dot may be a link. But nothing waits for a dockerd that never answered.
+        let may_be_link = |described: &DescribedContainers| {
+            let is_being_listed = described.last_answer.is_some() && self.first_list_deadline(described).is_some();
+            described.link_aliases.contains(&name) || (is_being_listed && !name.contains('.'))
+        };
+        self.wait_while(|described| may_be_link(described) && self.is_undescribed(described, sandbox)).await;
+    }
+
+    /// Waits while `is_undecided` holds. Gives up after [`DESCRIPTION_TIMEOUT`] or, while the first list of containers
+    /// is awaited, once dockerd has been silent for that long.
+    async fn wait_while(&self, is_undecided: impl Fn(&DescribedContainers) -> bool) {
+        let mut receiver = self.described.subscribe();
+        let first_list_deadline = || self.first_list_deadline(&self.described.borrow());
+        let mut deadline = first_list_deadline().unwrap_or_else(|| Instant::now() + DESCRIPTION_TIMEOUT);
+
+        loop {
+            let decided = receiver.wait_for(|described| !is_undecided(described));
+            if timeout_at(deadline, decided).await.is_ok() {
+                return;
+            }
+            // No later deadline means that the list is complete, or that dockerd has not answered in time.
+            let Some(extended) = first_list_deadline() else { return };
+            deadline = extended;
+        }
+    }
+
+    /// The containers that have `name` on those networks of a sandbox that are Docker's own, the earliest first.
+    pub(crate) fn holders(&self, sandbox: NamespaceId, name: &str) -> Vec<NameHolder> {
+        let described = self.described.borrow();
+        let sandboxes = self.sandboxes.load();
+        let mut endpoints = sandboxes.get(&sandbox).into_iter().flatten();
+        let Some(client) = endpoints.find_map(|our| described.by_endpoint.get(&our.endpoint)) else {
+            return Vec::new();
+        };
+
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        client.networks.iter().flat_map(|network| described.holders_on(network, &name)).collect()
+    }
+
+    /// Until when queries wait for the first list. `None` if it is there, or dockerd has been silent for too long.
+    fn first_list_deadline(&self, described: &DescribedContainers) -> Option<Instant> {
+        let deadline = described.last_answer.unwrap_or(self.started) + DESCRIPTION_TIMEOUT;
+        Some(deadline).filter(|deadline| !described.is_first_list_done && Instant::now() < *deadline)
+    }
+
+    /// Whether a sandbox has an endpoint that dockerd has yet to describe.
+    fn is_undescribed(&self, described: &DescribedContainers, sandbox: NamespaceId) -> bool {
+        let sandboxes = self.sandboxes.load();
+        let mut ours = sandboxes.get(&sandbox).into_iter().flatten();
+        ours.any(|our| our.is_of_engine && !described.by_endpoint.contains_key(&our.endpoint))
+    }
+
+    /// Whether a query must wait because dockerd has not described the container that sends it, and the answer may
+    /// depend on that. Until the first list is complete, any name may also be a link's or on one of Docker's networks.
+    fn must_wait_for_description(&self, described: &DescribedContainers, sandbox: NamespaceId, query: &[u8]) -> bool {
+        let awaits_first_list = self.first_list_deadline(described).is_some();
+        // The fast path: no link and none of Docker's networks has any name.
+        if !awaits_first_list && described.ids_by_name.is_empty() && described.link_aliases.is_empty() {
+            return false;
+        }
+        let Some(name) = name_in_address_query(query) else { return false };
+        let sandboxes = self.sandboxes.load();
+        let ours = endpoints_that_may_yield(&sandboxes, sandbox, &name);
+
+        // A new container waits only for a name that a link or one of Docker's networks has, so most first queries
+        // never do.
+        let has_undescribed_endpoint = ours.iter().any(|our| !described.by_endpoint.contains_key(&our.endpoint));
+        let has_rival = described.ids_by_name.contains_key(&name) || described.link_aliases.contains(&name);
+        has_undescribed_endpoint && (awaits_first_list || has_rival)
+    }
+}
+
+/// A sandbox's endpoints whose networks have `name`. Empty if one of those networks keeps the name in any case.
+fn endpoints_that_may_yield<'a>(
+    sandboxes: &'a BTreeMap<NamespaceId, Vec<EndpointZone>>,
+    sandbox: NamespaceId,
+    name: &str,
+) -> Vec<&'a EndpointZone> {
+    let with_name: Vec<_> = sandboxes.get(&sandbox).into_iter().flatten().filter(|our| our.zone.has(name)).collect();
+    if with_name.iter().all(|our| our.is_ordered) { with_name } else { Vec::new() }
+}
+
+/// Whether a container is a backend of a service that has `name` on the network of one of `ours`.
+fn is_backend_behind(container: &EngineContainer, name: &str, ours: &[&EndpointZone]) -> bool {
+    let Some(service) = &container.service else { return false };
+    ours.iter().any(|our| our.zone.is_name_of_service(name, service))
+}
+
+impl DescribedContainers {
+    fn insert(&mut self, container: EngineContainer) {
+        if container.networks.is_empty() {
+            return;
+        }
+        let container = Arc::new(container);
+        for network in &container.networks {
+            self.by_endpoint.insert(network.endpoint, container.clone());
+            for name in &network.dns_names {
+                self.ids_by_name.entry(name.clone()).or_default().insert(container.id.clone());
+            }
+        }
+        self.by_id.insert(container.id.clone(), container);
+    }
+
+    fn remove(&mut self, id: &str) -> Option<EngineContainer> {
+        let container = self.by_id.remove(id)?;
+        for network in &container.networks {
+            self.by_endpoint.remove(&network.endpoint);
+            for name in &network.dns_names {
+                let Some(ids) = self.ids_by_name.get_mut(name) else { continue };
+                ids.remove(id);
+                if ids.is_empty() {
+                    self.ids_by_name.remove(name);
+                }
+            }
+        }
+        Some(Arc::unwrap_or_clone(container))
+    }
+
+    /// The containers that have `name` on `network`.
+    fn holders_on(&self, network: &JoinedNetwork, name: &str) -> Vec<NameHolder> {
+        let has_name_there =
+            |joined: &JoinedNetwork| joined.id == network.id && joined.dns_names.iter().any(|own| own == name);
+        let named = self.ids_by_name.get(name).into_iter().flatten().filter_map(|id| self.by_id.get(id));
+        let holders = named.filter(|container| container.networks.iter().any(has_name_there));
+        holders.map(|container| NameHolder { container: container.clone(), network: network.name.clone() }).collect()
+    }
+}

@@ -1,0 +1,313 @@
+use futures_util::FutureExt;
+use hickory_proto::rr::RecordType;
+use vxmesh_controlplane::dns::{ZoneEndpoint, ZoneService, stub};
+use vxmesh_controlplane::peer_state::PeerState;
+
+use super::*;
+
+const FRONT: NamespaceId = NamespaceId { dev: 1, ino: 1 };
+/// The address of each container of this host, and of each that only the cluster knows.
+const LOCAL_ADDRESS: &str = "172.18.0.2";
+const REMOTE_ADDRESS: &str = "10.1.0.2";
+
+/// The id of a container's endpoint on a network.
+fn endpoint(container: &str, network: &str) -> Id {
+    let mut id = [0; 32];
+    let text = format!("{container} {network}");
+    id[..text.len()].copy_from_slice(text.as_bytes());
+    Id(id)
+}
+
+/// A container on `networks`, in that order, which has `dns_names` on each.
+fn container(name: &str, networks: &[&str], dns_names: &[&str]) -> EngineContainer {
+    let joined = |network: &&str| JoinedNetwork {
+        id: network.to_string(),
+        name: network.to_string(),
+        endpoint: endpoint(name, network),
+        dns_names: dns_names.iter().map(ToString::to_string).collect(),
+        aliases: Vec::new(),
+        addresses: vec![LOCAL_ADDRESS.parse().unwrap()],
+        links: BTreeMap::new(),
+    };
+    let networks = networks.iter().map(joined).collect();
+    EngineContainer { id: name.to_owned(), name: name.to_owned(), service: None, compose_service: None, networks }
+}
+
+/// The front's endpoint on a network with the containers `app` and `wiki`, and the service `web` or `www`.
+fn front_on(network: &str) -> EndpointZone {
+    let addresses = [REMOTE_ADDRESS.parse().unwrap()];
+    let endpoints = ["app", "wiki"].map(|name| ZoneEndpoint { name, aliases: &[], addresses: &addresses });
+    let service = ZoneService {
+        name: "web",
+        aliases: &["www".to_owned()],
+        vips: None,
+        tasks: Vec::new(),
+        preferred: Vec::new(),
+        running: Vec::new(),
+        tasks_state: PeerState::Sound,
+        running_state: PeerState::Sound,
+        ports: Vec::new(),
+    };
+    let zone = Arc::new(DnsZone::new(network, false, endpoints, [service]));
+    EndpointZone { endpoint: endpoint("front", network), zone, is_ordered: true, is_of_engine: true }
+}
+
+/// A daemon that has just started, with the front's endpoints.
+fn starting(endpoints: Vec<EndpointZone>) -> EngineNames {
+    let names = EngineNames::default();
+    names.sandboxes.store(Arc::new([(FRONT, endpoints)].into()));
+    names
+}
+
+/// The front is on our network `proxy`, among `networks`. The bridge `cloud` has an `app`.
+fn front_among(networks: &[&str]) -> EngineNames {
+    let names = starting(vec![front_on("proxy")]);
+    names.describe(container("front", networks, &[]));
+    names.describe(container("cloud-app", &["cloud"], &["app"]));
+    names.finish_list();
+    names
+}
+
+fn query(name: &str) -> Vec<u8> {
+    stub::query(1, name, RecordType::A).unwrap()
+}
+
+#[test]
+fn docker_answers_only_if_its_network_with_the_name_comes_first() {
+    for (networks, expected) in [
+        (&["cloud", "proxy"][..], true),
+        (&["other", "cloud", "proxy"], true),
+        (&["proxy", "cloud"], false),
+        (&["other", "proxy", "cloud"], false),
+        (&["other", "proxy"], false),
+    ] {
+        assert_eq!(front_among(networks).comes_first(FRONT, &query("App.")), expected, "{networks:?}");
+    }
+}
+
+#[test]
+fn docker_gets_no_query_that_it_would_send_upstream() {
+    let names = front_among(&["cloud", "proxy"]);
+    for name in ["wiki", "app.proxy", "app.vxmesh.internal"] {
+        assert!(!names.comes_first(FRONT, &query(name)), "{name}");
+    }
+    for (kind, expected) in [(RecordType::AAAA, true), (RecordType::TXT, false), (RecordType::HTTPS, false)] {
+        assert_eq!(names.comes_first(FRONT, &stub::query(1, "app", kind).unwrap()), expected, "{kind}");
+    }
+}
+
+#[test]
+fn a_bridge_must_come_before_all_our_networks_with_the_name() {
+    let names = front_among(&["shop", "cloud", "proxy"]);
+    names.sandboxes.store(Arc::new([(FRONT, vec![front_on("proxy"), front_on("shop")])].into()));
+    assert!(!names.comes_first(FRONT, &query("app")));
+}
+
+#[test]
+fn a_network_outside_dockers_order_keeps_its_names() {
+    let names = front_among(&["cloud", "proxy"]);
+    let attached = EndpointZone { is_ordered: false, ..front_on("blue") };
+    names.sandboxes.store(Arc::new([(FRONT, vec![front_on("proxy"), attached])].into()));
+    assert!(!names.comes_first(FRONT, &query("app")));
+}
+
+#[test]
+fn a_service_yields_its_names_only_to_a_container_outside_it() {
+    for (service, expected) in [(Some("web"), false), (Some("api"), true), (None, true)] {
+        let names = front_among(&["cloud", "proxy"]);
+        let holder = container("cloud-web", &["cloud"], &["web", "www"]);
+        names.describe(EngineContainer { service: service.map(str::to_owned), ..holder });
+
+        for name in ["web", "www"] {
+            assert_eq!(names.comes_first(FRONT, &query(name)), expected, "{name} of {service:?}");
+        }
+    }
+}
+
+#[test]
+fn the_cluster_answers_again_when_the_holder_or_dockerd_is_gone() {
+    let changes: [fn(&EngineNames); 5] = [
+        |names| names.forget("cloud-app"),
+        |names| names.disconnect("cloud-app", "cloud"),
+        |names| names.disconnect("front", "cloud"),
+        |names| names.describe(container("cloud-app", &["cloud"], &["renamed"])),
+        EngineNames::clear,
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let names = front_among(&["cloud", "proxy"]);
+        change(&names);
+        assert!(!names.comes_first(FRONT, &query("app")), "change {index}");
+        assert!(!names.is_undecided(FRONT, &query("app")), "change {index}");
+    }
+}
+
+/// The front is on `proxy` and then on `cloud`, with these aliases and targets on both, as Compose has them.
+fn front_with_links(links: &[(&str, &str)]) -> EngineNames {
+    let names = front_among(&[]);
+    let mut front = container("front", &["proxy", "cloud"], &[]);
+    for network in &mut front.networks {
+        network.links = links.iter().map(|(alias, to)| (alias.to_string(), [to.to_string()].into())).collect();
+    }
+    names.describe(front);
+    names
+}
+
+#[test]
+fn a_link_comes_before_all_networks_until_its_target_is_gone() {
+    let names = front_with_links(&[("app", "cloud-app"), ("wiki", "removed")]);
+    for (name, expected) in
+        [("App", Some(LOCAL_ADDRESS)), ("app.cloud", Some(LOCAL_ADDRESS)), ("app.proxy", None), ("wiki", None)]
+    {
+        let expected = expected.map(|address| vec![address.parse().unwrap()]);
+        assert_eq!(names.resolve_link(FRONT, &query(name)), expected, "{name}");
+    }
+
+    names.forget("cloud-app");
+    assert_eq!(names.resolve_link(FRONT, &query("app")), None);
+}
+
+#[test]
+fn a_link_never_leads_to_a_namesake_on_another_host() {
+    let names = front_with_links(&[("docs", "wiki")]);
+    assert_eq!(names.resolve_link(FRONT, &query("docs")), None);
+
+    names.describe(container("wiki", &["proxy"], &[]));
+    for name in ["docs", "docs.proxy"] {
+        assert_eq!(names.resolve_link(FRONT, &query(name)), Some(vec![LOCAL_ADDRESS.parse().unwrap()]), "{name}");
+    }
+}
+
+/// The front and the replicas that it links to as `app` are on `networks`, whose subnets are numbered in that
+/// order. The first `linked` of them have the link. All but `bridge` are ours.
+fn linked_on(networks: &[&str], linked: usize, replicas: u8) -> EngineNames {
+    let ours = networks.iter().filter(|network| **network != "bridge");
+    let names = starting(ours.map(|network| front_on(network)).collect());
+    let mut front = container("front", networks, &[]);
+    for replica in 1..=replicas {
+        let mut target = container(&format!("shop-app-{replica}"), networks, &[]);
+        for (subnet, network) in (0..).zip(&mut target.networks) {
+            network.addresses = vec![IpAddr::from([10, 0, subnet, replica])];
+        }
+        for network in &mut front.networks[..linked] {
+            network.links.entry("app".to_owned()).or_default().insert(target.name.clone());
+        }
+        names.describe(target);
+    }
+    names.describe(front);
+    names
+}
+
+#[test]
+fn a_link_does_not_move_a_name_to_another_network() {
+    // Docker ranks an internal backend last, and our resolver ignores the case of a network's name.
+    for (networks, linked, expected) in [
+        (&["frontend", "backend"][..], 2, "10.0.1.1"),
+        (&["frontend", "backend"], 1, "10.0.1.1"),
+        (&["Frontend", "backend"], 2, "10.0.1.1"),
+        (&["bridge", "frontend", "backend"], 3, "10.0.2.1"),
+        (&["bridge", "frontend", "backend"], 1, "10.0.2.1"),
+    ] {
+        let addresses = linked_on(networks, linked, 1).resolve_link(FRONT, &query("app"));
+        assert_eq!(addresses, Some(vec![expected.parse().unwrap()]), "{networks:?} {linked}");
+    }
+}
+
+#[test]
+fn a_link_leads_to_all_replicas_that_run() {
+    let names = linked_on(&["backend"], 1, 3);
+    names.forget("shop-app-2");
+    let expected = ["10.0.0.1", "10.0.0.3"].map(|address| address.parse().unwrap());
+    assert_eq!(names.resolve_link(FRONT, &query("app")), Some(expected.into()));
+}
+
+#[test]
+fn a_link_to_a_services_own_name_hides_only_other_projects() {
+    let aliases = ["app", "www", "shop-app-1", "wiki"];
+    let names = front_with_links(&aliases.map(|alias| (alias, "shop-app-2")));
+    for (number, project, service, aliases) in [
+        (1, "shop", "app", &["app", "www"][..]),
+        (2, "shop", "app", &["app", "www"]),
+        (3, "shop", "canary", &["app"]),
+        // `docker run` has taken these labels from an image that Compose has built.
+        (4, "shop", "app", &[]),
+        (5, "blog", "app", &["app", "www"]),
+        (6, "shop", "wiki", &["wiki"]),
+    ] {
+        let mut member = container(&format!("{project}-{service}-{number}"), &["proxy"], &[]);
+        member.compose_service = Some(ComposeService { project: project.to_owned(), name: service.to_owned() });
+        member.networks[0].aliases = aliases.iter().map(ToString::to_string).collect();
+        member.networks[0].addresses = vec![IpAddr::from([10, 0, 0, number])];
+        names.describe(member);
+    }
+
+    for (name, numbers) in [("app", &[1, 2, 3][..]), ("www", &[1, 2]), ("shop-app-1", &[1]), ("wiki", &[2])] {
+        let expected = numbers.iter().map(|number| IpAddr::from([10, 0, 0, *number])).collect();
+        assert_eq!(names.resolve_link(FRONT, &query(name)), Some(expected), "{name}");
+    }
+}
+
+#[test]
+fn a_service_keeps_its_names_against_a_link_to_its_own_backend() {
+    for (service, is_linked) in [(Some("web"), false), (Some("api"), true), (None, true)] {
+        let names = front_with_links(&[("web", "cloud-web"), ("www", "cloud-web"), ("first", "cloud-web")]);
+        let target = container("cloud-web", &["proxy", "cloud"], &[]);
+        names.describe(EngineContainer { service: service.map(str::to_owned), ..target });
+
+        for name in ["web", "www"] {
+            assert_eq!(names.resolve_link(FRONT, &query(name)).is_some(), is_linked, "{name} of {service:?}");
+        }
+        assert!(names.resolve_link(FRONT, &query("first")).is_some());
+    }
+}
+
+#[tokio::test]
+async fn a_new_container_waits_for_its_description_if_the_name_may_be_its_link() {
+    let names = front_among(&[]);
+    names.expect_links(["wiki".to_owned()].into());
+    assert!(names.is_undecided(FRONT, &query("wiki")));
+    assert!(names.settle_links(FRONT, &query("wiki")).now_or_never().is_none());
+    assert!(names.settle_links(FRONT, &query("app")).now_or_never().is_some());
+}
+
+#[test]
+fn a_name_stays_dockers_while_one_replica_is_left() {
+    let names = front_among(&["cloud", "proxy"]);
+    names.describe(container("cloud-app-2", &["cloud"], &["app"]));
+    names.forget("cloud-app");
+    assert!(names.comes_first(FRONT, &query("app")));
+}
+
+#[tokio::test]
+async fn a_new_container_waits_for_its_description_only_if_a_bridge_has_the_name() {
+    let names = front_among(&[]);
+    assert!(!names.is_undecided(FRONT, &query("wiki")));
+
+    let query = query("app");
+    let mut settled = Box::pin(names.settle(FRONT, &query));
+    assert!((&mut settled).now_or_never().is_none());
+
+    names.describe(container("front", &["cloud", "proxy"], &[]));
+    assert!(settled.now_or_never().is_some());
+}
+
+#[test]
+fn after_a_start_of_the_daemon_its_names_wait_for_the_first_list_but_not_for_ever() {
+    let mut names = starting(vec![front_on("proxy")]);
+    names.started = Instant::now() + Duration::from_secs(3600);
+    assert!(names.is_undecided(FRONT, &query("app")));
+    assert!(!names.is_undecided(FRONT, &query("example.com")));
+
+    names.started = Instant::now() - DESCRIPTION_TIMEOUT;
+    assert!(!names.is_undecided(FRONT, &query("app")));
+}
+
+#[test]
+fn names_wait_while_dockerd_answers_but_only_for_their_own_container() {
+    let mut names = starting(vec![front_on("proxy")]);
+    names.started = Instant::now() - DESCRIPTION_TIMEOUT;
+    names.note_answer();
+    assert!(names.is_undecided(FRONT, &query("app")));
+
+    names.describe(container("front", &["proxy"], &[]));
+    assert!(!names.is_undecided(FRONT, &query("app")));
+}
