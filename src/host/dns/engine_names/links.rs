@@ -21,6 +21,17 @@ pub(crate) struct ComposeService {
 /// A container, and its place on one network.
 type NetworkMember<'a> = (&'a EngineContainer, &'a JoinedNetwork);
 
+/// A client's links with one alias on one network.
+struct Link<'a> {
+    alias: &'a str,
+    /// Those that run.
+    targets: Vec<&'a EngineContainer>,
+    /// The client's networks on which the alias may lead to them, the preferred one first.
+    networks: Vec<&'a JoinedNetwork>,
+    /// Whether one of the client's vxmesh networks has the alias as a name anyway.
+    is_in_cluster: bool,
+}
+
 impl EngineNames {
     /// If `query` asks for the alias of one of the container's links, alone or as `alias.network`, returns the
     /// addresses of its targets. `None` also if those are gone: the name then means what it would without the link.
@@ -37,36 +48,49 @@ impl EngineNames {
         }
 
         let name = name_in_address_query(query)?;
-        let with_name: Vec<&EndpointZone> = ours.iter().copied().filter(|our| our.zone.has(&name)).collect();
+        let with_name = networks_with_name(client, &ours, &name);
         client.networks.iter().find_map(|network| {
             let (alias, targets) = network.link_called(&name)?;
-            let mut addresses = Vec::new();
-            for (target, place) in described.linked_containers(network, alias, targets) {
-                // Compose links a service's name to its backends. Clients must still get the virtual IP.
-                if is_backend_behind(target, alias, &ours) {
-                    return None;
-                }
-                // The name stays on the network that has it without the link, since rules may admit only that subnet.
-                addresses.extend(&first_place_of(target, client, &with_name).unwrap_or(place).addresses);
+            let targets = targets.iter().filter_map(|target| described.container_called(target, network)).collect();
+            // The name stays on the network that has it without the link, since rules may admit only that subnet.
+            let networks = [&with_name[..], &[network]].concat();
+            let is_in_cluster = ours.iter().any(|our| our.zone.has(alias));
+            let linked = described.follow(&Link { alias, targets, networks, is_in_cluster });
+
+            // Compose links a service's name to its backends. Clients must still get the virtual IP.
+            if linked.iter().any(|(container, _)| is_backend_behind(container, alias, &ours)) {
+                return None;
             }
+            let addresses: Vec<_> = linked.iter().flat_map(|(_, place)| &place.addresses).copied().collect();
             Some(addresses).filter(|addresses| !addresses.is_empty())
         })
     }
 }
 
-/// The place of `target` on the first network that it shares with the `client`, in the order of our resolver. Only the
-/// networks of the endpoints `among` count.
-fn first_place_of<'a>(
-    target: &'a EngineContainer,
-    client: &EngineContainer,
-    among: &[&EndpointZone],
-) -> Option<&'a JoinedNetwork> {
-    let places = among.iter().filter_map(|our| {
-        let network = client.networks.iter().find(|network| network.endpoint == our.endpoint)?;
-        let place = target.networks.iter().find(|place| place.id == network.id)?;
-        Some((&our.zone, place))
-    });
-    places.min_by_key(|&(zone, _)| zone.rank_in_engine()).map(|(_, place)| place)
+/// The `client`'s places on those of `ours` that have `name`, in the order of our resolver.
+fn networks_with_name<'a>(client: &'a EngineContainer, ours: &[&EndpointZone], name: &str) -> Vec<&'a JoinedNetwork> {
+    let mut with_name: Vec<_> = ours.iter().filter(|our| our.zone.has(name)).collect();
+    with_name.sort_by_key(|our| our.zone.rank_in_engine());
+    with_name.iter().filter_map(|our| client.networks.iter().find(|network| network.endpoint == our.endpoint)).collect()
+}
+
+impl ComposeService {
+    /// Whether Compose adds `alias` unasked to a link to this service: `db-1` or `shop-db-1`, with the client's number.
+    fn is_numbered_alias(&self, alias: &str) -> bool {
+        ['-', '_'].into_iter().any(|separator| {
+            let Some((stem, number)) = alias.rsplit_once(separator) else { return false };
+            let stem_in_project = stem.strip_prefix(&format!("{}{separator}", self.project));
+            let is_service = |stem: &str| stem.eq_ignore_ascii_case(&self.name);
+            number.parse::<u32>().is_ok() && (is_service(stem) || stem_in_project.is_some_and(is_service))
+        })
+    }
+}
+
+impl EngineContainer {
+    /// The container with its place on a network that another container has joined.
+    fn as_member_of(&self, network: &JoinedNetwork) -> Option<NetworkMember<'_>> {
+        Some((self, self.networks.iter().find(|place| place.id == network.id)?))
+    }
 }
 
 impl JoinedNetwork {
@@ -78,42 +102,50 @@ impl JoinedNetwork {
 }
 
 impl DescribedContainers {
-    /// The containers that the links with `alias` on `network` lead to.
-    fn linked_containers(
-        &self,
-        network: &JoinedNetwork,
-        alias: &str,
-        targets: &BTreeSet<String>,
-    ) -> Vec<NetworkMember<'_>> {
-        let listed: Vec<_> = targets.iter().filter_map(|target| self.container_called(target, network)).collect();
-        let services: Vec<_> = listed.iter().filter_map(|(target, _)| target.compose_service.as_ref()).collect();
-
+    /// The containers that a link leads to, each on the network whose addresses the client gets.
+    fn follow<'a>(&'a self, link: &Link<'a>) -> Vec<NetworkMember<'a>> {
         // Compose's links to a scaled service can lack replicas, and mix up their names: `shop-web-3:shop-web-1`. So if
         // the service has the name anyway, the link only hides the namesakes outside its project.
+        if let Some(holders) = link.networks.iter().find_map(|network| self.holders_in_project(link, network)) {
+            return holders;
+        }
+
+        // `links: [redis]` must not take the name of a service `redis-1`.
+        let yields = |target: &EngineContainer| {
+            link.is_in_cluster && target.compose_service.as_ref().is_some_and(|own| own.is_numbered_alias(link.alias))
+        };
+        let targets = link.targets.iter().filter(|target| !yields(target));
+        targets.filter_map(|target| link.networks.iter().find_map(|network| target.as_member_of(network))).collect()
+    }
+
+    /// The containers of the targets' Compose project that have a link's alias on `network` without the link. `None`
+    /// unless one of them belongs to a target's service.
+    fn holders_in_project(&self, link: &Link<'_>, network: &JoinedNetwork) -> Option<Vec<NetworkMember<'_>>> {
+        let services: Vec<_> = link.targets.iter().filter_map(|target| target.compose_service.as_ref()).collect();
+        let is_alias = |name: &String| name.eq_ignore_ascii_case(link.alias);
+
         let mut holders = Vec::new();
         let mut is_name_of_target = false;
-        for (container, place) in self.members_of(&network.id) {
+        for (container, place) in self.members_of(network) {
             let Some(own) = &container.compose_service else { continue };
-            let has_name = place.aliases.iter().chain([&container.name]).any(|name| name.eq_ignore_ascii_case(alias));
+            let has_name = is_alias(&container.name) || place.aliases.iter().any(is_alias);
             if has_name && services.iter().any(|service| service.project == own.project) {
                 holders.push((container, place));
                 is_name_of_target |= services.contains(&own);
             }
         }
-        if is_name_of_target { holders } else { listed }
+        is_name_of_target.then_some(holders)
     }
 
     /// The container that a link on `network` means by `target`.
-    fn container_called(&self, target: &str, network: &JoinedNetwork) -> Option<NetworkMember<'_>> {
-        self.members_of(&network.id).find(|(container, place)| {
+    fn container_called(&self, target: &str, network: &JoinedNetwork) -> Option<&EngineContainer> {
+        let (container, _) = self.members_of(network).find(|(container, place)| {
             container.name.eq_ignore_ascii_case(target) || place.dns_names.iter().any(|name| name == target)
-        })
+        })?;
+        Some(container)
     }
 
-    fn members_of<'a>(&'a self, network_id: &str) -> impl Iterator<Item = NetworkMember<'a>> {
-        self.by_id.values().filter_map(move |container| {
-            let place = container.networks.iter().find(|joined| joined.id == network_id)?;
-            Some((&**container, place))
-        })
+    fn members_of<'a>(&'a self, network: &JoinedNetwork) -> impl Iterator<Item = NetworkMember<'a>> {
+        self.by_id.values().filter_map(|container| container.as_member_of(network))
     }
 }

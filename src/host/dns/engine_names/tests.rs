@@ -33,10 +33,11 @@ fn container(name: &str, networks: &[&str], dns_names: &[&str]) -> EngineContain
     EngineContainer { id: name.to_owned(), name: name.to_owned(), service: None, compose_service: None, networks }
 }
 
-/// The front's endpoint on a network with the containers `app` and `wiki`, and the service `web` or `www`.
+/// The front's endpoint on a network with a few containers, and the service `web` or `www`.
 fn front_on(network: &str) -> EndpointZone {
     let addresses = [REMOTE_ADDRESS.parse().unwrap()];
-    let endpoints = ["app", "wiki"].map(|name| ZoneEndpoint { name, aliases: &[], addresses: &addresses });
+    let containers = ["app", "wiki", "app-1", "app_1", "shop-app-9", "app-old"];
+    let endpoints = containers.map(|name| ZoneEndpoint { name, aliases: &[], addresses: &addresses });
     let service = ZoneService {
         name: "web",
         aliases: &["www".to_owned()],
@@ -220,6 +221,17 @@ fn a_link_leads_to_all_replicas_that_run() {
     assert_eq!(names.resolve_link(FRONT, &query("app")), Some(expected.into()));
 }
 
+/// A container of a Compose service, with `aliases` on each of `networks`. Their subnets are numbered in that order.
+fn replica(project: &str, service: &str, number: u8, networks: &[&str], aliases: &[&str]) -> EngineContainer {
+    let mut replica = container(&format!("{project}-{service}-{number}"), networks, &[]);
+    replica.compose_service = Some(ComposeService { project: project.to_owned(), name: service.to_owned() });
+    for (subnet, network) in (0..).zip(&mut replica.networks) {
+        network.aliases = aliases.iter().map(ToString::to_string).collect();
+        network.addresses = vec![IpAddr::from([10, 0, subnet, number])];
+    }
+    replica
+}
+
 #[test]
 fn a_link_to_a_services_own_name_hides_only_other_projects() {
     let aliases = ["app", "www", "shop-app-1", "wiki"];
@@ -233,16 +245,40 @@ fn a_link_to_a_services_own_name_hides_only_other_projects() {
         (5, "blog", "app", &["app", "www"]),
         (6, "shop", "wiki", &["wiki"]),
     ] {
-        let mut member = container(&format!("{project}-{service}-{number}"), &["proxy"], &[]);
-        member.compose_service = Some(ComposeService { project: project.to_owned(), name: service.to_owned() });
-        member.networks[0].aliases = aliases.iter().map(ToString::to_string).collect();
-        member.networks[0].addresses = vec![IpAddr::from([10, 0, 0, number])];
-        names.describe(member);
+        names.describe(replica(project, service, number, &["proxy"], aliases));
     }
 
     for (name, numbers) in [("app", &[1, 2, 3][..]), ("www", &[1, 2]), ("shop-app-1", &[1]), ("wiki", &[2])] {
         let expected = numbers.iter().map(|number| IpAddr::from([10, 0, 0, *number])).collect();
         assert_eq!(names.resolve_link(FRONT, &query(name)), Some(expected), "{name}");
+    }
+}
+
+#[test]
+fn a_link_keeps_the_namesakes_in_its_project_only_on_the_network_that_answers() {
+    let networks = ["frontend", "backend"];
+    for (without_alias, expected) in [(0, &["10.0.1.1", "10.0.1.2"][..]), (1, &["10.0.1.1"])] {
+        let names = linked_on(&networks, 2, 1);
+        names.describe(replica("shop", "app", 1, &networks, &["app"]));
+        let mut canary = replica("shop", "canary", 2, &networks, &["app"]);
+        canary.networks[without_alias].aliases.clear();
+        names.describe(canary);
+
+        let expected = expected.iter().map(|address| address.parse().unwrap()).collect();
+        assert_eq!(names.resolve_link(FRONT, &query("app")), Some(expected), "{}", networks[without_alias]);
+    }
+}
+
+#[test]
+fn composes_numbered_aliases_take_no_name_that_the_cluster_has() {
+    for (alias, is_linked) in
+        [("app-1", false), ("app_1", false), ("shop-app-9", false), ("app-2", true), ("app-old", true)]
+    {
+        let names = front_with_links(&[(alias, "shop-app-1")]);
+        names.describe(replica("shop", "app", 1, &["proxy"], &["app"]));
+        for name in [alias, &format!("{alias}.proxy")] {
+            assert_eq!(names.resolve_link(FRONT, &query(name)).is_some(), is_linked, "{name}");
+        }
     }
 }
 
