@@ -28,8 +28,6 @@ struct Link<'a> {
     targets: Vec<&'a EngineContainer>,
     /// The client's networks on which the alias may lead to them, the preferred one first.
     networks: Vec<&'a JoinedNetwork>,
-    /// Whether one of the client's vxmesh networks has the alias as a name anyway.
-    is_in_cluster: bool,
 }
 
 impl EngineNames {
@@ -54,8 +52,7 @@ impl EngineNames {
             let targets = targets.iter().filter_map(|target| described.container_called(target, network)).collect();
             // The name stays on the network that has it without the link, since rules may admit only that subnet.
             let networks = [&with_name[..], &[network]].concat();
-            let is_in_cluster = ours.iter().any(|our| our.zone.has(alias));
-            let linked = described.follow(&Link { alias, targets, networks, is_in_cluster });
+            let linked = described.follow(&Link { alias, targets, networks });
 
             // Compose links a service's name to its backends. Clients must still get the virtual IP.
             if linked.iter().any(|(container, _)| is_backend_behind(container, alias, &ours)) {
@@ -75,7 +72,7 @@ fn networks_with_name<'a>(client: &'a EngineContainer, ours: &[&EndpointZone], n
 }
 
 impl ComposeService {
-    /// Whether Compose adds `alias` unasked to a link to this service: `db-1` or `shop-db-1`, with the client's number.
+    /// Whether `alias` has the form of those that Compose adds unasked to a link to this service: `db-1`, `shop-db-1`.
     fn is_numbered_alias(&self, alias: &str) -> bool {
         ['-', '_'].into_iter().any(|separator| {
             let Some((stem, number)) = alias.rsplit_once(separator) else { return false };
@@ -106,35 +103,33 @@ impl DescribedContainers {
     fn follow<'a>(&'a self, link: &Link<'a>) -> Vec<NetworkMember<'a>> {
         // Compose's links to a scaled service can lack replicas, and mix up their names: `shop-web-3:shop-web-1`. So if
         // the service has the name anyway, the link only hides the namesakes outside its project.
-        if let Some(holders) = link.networks.iter().find_map(|network| self.holders_in_project(link, network)) {
-            return holders;
+        if let Some(namesakes) = link.networks.iter().find_map(|network| self.namesakes_in_project(link, network)) {
+            return namesakes;
         }
 
-        // `links: [redis]` must not take the name of a service `redis-1`.
-        let yields = |target: &EngineContainer| {
-            link.is_in_cluster && target.compose_service.as_ref().is_some_and(|own| own.is_numbered_alias(link.alias))
-        };
-        let targets = link.targets.iter().filter(|target| !yields(target));
+        // `links: [redis]` must not take the name of a service `redis-1`, not even while that one is down.
+        let is_numbered = |service: &ComposeService| service.is_numbered_alias(link.alias);
+        let targets = link.targets.iter().filter(|target| !target.compose_service.as_ref().is_some_and(is_numbered));
         targets.filter_map(|target| link.networks.iter().find_map(|network| target.as_member_of(network))).collect()
     }
 
     /// The containers of the targets' Compose project that have a link's alias on `network` without the link. `None`
     /// unless one of them belongs to a target's service.
-    fn holders_in_project(&self, link: &Link<'_>, network: &JoinedNetwork) -> Option<Vec<NetworkMember<'_>>> {
+    fn namesakes_in_project(&self, link: &Link<'_>, network: &JoinedNetwork) -> Option<Vec<NetworkMember<'_>>> {
         let services: Vec<_> = link.targets.iter().filter_map(|target| target.compose_service.as_ref()).collect();
         let is_alias = |name: &String| name.eq_ignore_ascii_case(link.alias);
 
-        let mut holders = Vec::new();
-        let mut is_name_of_target = false;
+        let mut namesakes = Vec::new();
+        let mut has_linked_service = false;
         for (container, place) in self.members_of(network) {
             let Some(own) = &container.compose_service else { continue };
             let has_name = is_alias(&container.name) || place.aliases.iter().any(is_alias);
             if has_name && services.iter().any(|service| service.project == own.project) {
-                holders.push((container, place));
-                is_name_of_target |= services.contains(&own);
+                namesakes.push((container, place));
+                has_linked_service |= services.contains(&own);
             }
         }
-        is_name_of_target.then_some(holders)
+        has_linked_service.then_some(namesakes)
     }
 
     /// The container that a link on `network` means by `target`.

@@ -33,11 +33,10 @@ fn container(name: &str, networks: &[&str], dns_names: &[&str]) -> EngineContain
     EngineContainer { id: name.to_owned(), name: name.to_owned(), service: None, compose_service: None, networks }
 }
 
-/// The front's endpoint on a network with a few containers, and the service `web` or `www`.
+/// The front's endpoint on a network with the containers `app` and `wiki`, and the service `web` or `www`.
 fn front_on(network: &str) -> EndpointZone {
     let addresses = [REMOTE_ADDRESS.parse().unwrap()];
-    let containers = ["app", "wiki", "app-1", "app_1", "shop-app-9", "app-old"];
-    let endpoints = containers.map(|name| ZoneEndpoint { name, aliases: &[], addresses: &addresses });
+    let endpoints = ["app", "wiki"].map(|name| ZoneEndpoint { name, aliases: &[], addresses: &addresses });
     let service = ZoneService {
         name: "web",
         aliases: &["www".to_owned()],
@@ -270,9 +269,9 @@ fn a_link_keeps_the_namesakes_in_its_project_only_on_the_network_that_answers() 
 }
 
 #[test]
-fn composes_numbered_aliases_take_no_name_that_the_cluster_has() {
+fn a_numbered_alias_counts_only_if_the_service_has_that_name() {
     for (alias, is_linked) in
-        [("app-1", false), ("app_1", false), ("shop-app-9", false), ("app-2", true), ("app-old", true)]
+        [("app-1", false), ("app_1", false), ("shop-app-9", false), ("shop-app-1", true), ("app-old", true)]
     {
         let names = front_with_links(&[(alias, "shop-app-1")]);
         names.describe(replica("shop", "app", 1, &["proxy"], &["app"]));
