@@ -15,7 +15,8 @@ jobs:
     # tests/install installs Debian 12's packages, and the tests make namespaces, mounts and cgroups.
     container:
       # A fixed version, so that a new lint does not fail an old commit. All workflows name the same one.
-      image: rust:1.95.0-bookworm
+      # It is also the rust-version of Cargo.toml, so no other job checks that.
+      image: rust:1.100.1-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5
@@ -24,6 +25,9 @@ jobs:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # tests/install gets Compose 5, Podman 5 and Nomad with it. Their tests would be skipped otherwise.
       - uses: mamba-org/setup-micromamba@v2
         with:
@@ -55,24 +59,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     env:
-      RUSTUP_TOOLCHAIN: 1.95.0
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - uses: actions/checkout@v5
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo test --locked
-
-  msrv:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    # The rust-version of Cargo.toml.
-    container: rust:1.91-bookworm
-    steps:
-      - uses: actions/checkout@v5
-      - uses: actions/cache@v5
-        with:
-          path: |
-            target
-            /usr/local/cargo/registry
-          key: msrv-1.91-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
-          restore-keys: msrv-1.91-
-      - run: cargo build --locked

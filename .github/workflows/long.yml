@@ -20,7 +20,7 @@ jobs:
     # tests/install installs Debian 12's packages, and the tests make namespaces, mounts and cgroups.
     container:
       # A fixed version, so that a new lint does not fail an old commit. All workflows name the same one.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -12,7 +12,7 @@ jobs:
     # Ubuntu 26.04 has no package qemu-user-static.
     runs-on: ubuntu-24.04
     env:
-      RUSTUP_TOOLCHAIN: 1.95.0
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - uses: actions/checkout@v5
       - run: |

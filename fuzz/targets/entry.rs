@@ -8,7 +8,7 @@ use vxmesh_controlplane::cluster::secret::identity::verify;
 
 fuzz_target!(|input: &[u8]| {
     let Ok(entry) = postcard::from_bytes::<SignedEntry>(input) else { return };
-    let bytes = postcard::to_stdvec(&entry).expect("it was read");
+    let bytes = postcard::to_vec(&entry).expect("it was read");
     let again: SignedEntry = postcard::from_bytes(&bytes).expect("it was written");
     assert_eq!(again, entry);
     assert_eq!(verify(&again), verify(&entry));

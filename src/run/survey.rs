@@ -38,12 +38,13 @@ impl HostSurvey {
         };
 
         let mut stdout = io::stdout();
-        stdout.write_all(&postcard::to_stdvec(&survey)?)?;
+        stdout.write_all(&postcard::to_vec(&survey)?)?;
         Ok(stdout.flush()?)
     }
 
     pub(super) fn load(state: &Path) -> anyhow::Result<HostSurvey> {
-        Ok(postcard::from_bytes(&fs::read(state.join(SURVEY_FILE))?)?)
+        let bytes = fs::read(state.join(SURVEY_FILE))?;
+        postcard::from_bytes(&bytes).map_err(|_| anyhow::anyhow!("the survey of the host is incomplete"))
     }
 }
 

@@ -20,13 +20,9 @@ use crate::{SHORT_WAIT, daemons, holds_within, problems, wait_until};
 
 /// Returns the path of the binary under test.
 pub fn binary() -> &'static str {
-    // Cargo tells only the test programs at compile time. At run time, nextest and Cargo 1.94 tell everybody.
-    static PATH: LazyLock<String> = LazyLock::new(|| {
-        std::env::var("CARGO_BIN_EXE_vxmesh").unwrap_or_else(|_| {
-            let test_program = std::env::current_exe().unwrap();
-            test_program.parent().unwrap().with_file_name("vxmesh").to_str().unwrap().to_owned()
-        })
-    });
+    // Cargo tells only the test programs at compile time. At run time, nextest and Cargo tell everybody.
+    static PATH: LazyLock<String> =
+        LazyLock::new(|| std::env::var("CARGO_BIN_EXE_vxmesh").expect("start the test by Cargo or nextest"));
     &PATH
 }
 

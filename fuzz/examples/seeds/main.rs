@@ -7,19 +7,23 @@ mod members;
 use std::time::Duration;
 use std::{fs, io};
 
-use vxmesh_controlplane::cluster::entry::{ClusterSecret, EntryBody, EntryKey, EntryVersion, IpamResource, MemberBody, NodeId, Realm, SignedEntry};
+use vxmesh_controlplane::cluster::entry::{
+    ClusterSecret, EntryBody, EntryKey, EntryVersion, IpamResource, MemberBody, NodeId, Realm, SignedEntry,
+};
 use vxmesh_controlplane::cluster::owned::{NumberRange, RangeRequest};
 use vxmesh_controlplane::cluster::rpc::RpcRequest;
 use vxmesh_controlplane::cluster::secret::identity::NodeIdentity;
 use vxmesh_controlplane::cluster::secret::noise::{self, RpcHandshake};
 use vxmesh_controlplane::cluster::secret::token::{ClusterTag, JoinToken};
 use vxmesh_controlplane::cluster::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReason};
+use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::edge::EdgeFlowId;
-use vxmesh_datapath::core::edge::handover::{HandoverConnection, HandoverDirection, HandoverItem, HandoverUdpFlow, ProxyStage, UdpSocketOwner, UnsentBytes};
+use vxmesh_datapath::core::edge::handover::{
+    HandoverConnection, HandoverDirection, HandoverItem, HandoverUdpFlow, ProxyStage, UdpSocketOwner, UnsentBytes,
+};
 use vxmesh_datapath::core::edge::message::{ContainerSocket, EdgeFlowOrigin, encode};
 use vxmesh_datapath::core::seal::cipher::{CipherBackend, CipherSuite};
 use vxmesh_datapath::core::seal::lane::{LANES_PER_ROW, LaneSender};
-use vxmesh_controlplane::tables::Id;
 use vxmesh_fuzz::testing::{Packet, Sum, flag};
 use vxmesh_fuzz::wire::frame::View;
 use vxmesh_fuzz::wire::sealed::{HEADROOM, Header, TAG};
@@ -242,7 +246,7 @@ fn cluster() -> io::Result<()> {
     seed("envelope", "text", b"\x01\x02a datagram of some bytes")?;
     seed("envelope", "stranger", &[&[1, 0, 0, 0, 7][..], &[9; 72]].concat())?;
 
-    let ask = |request: &RpcRequest| postcard::to_stdvec(request).expect("it is of known length");
+    let ask = |request: &RpcRequest| postcard::to_vec(request).expect("it is of known length");
     let range = NumberRange { first: 4096, last: 4096 };
     // A node that a member of the target's cluster has admitted.
     let newcomer = NodeIdentity::from_seed(&[3; 32]);
@@ -270,7 +274,7 @@ fn cluster() -> io::Result<()> {
     seed("machine", "disk-report", &[0, 5, 1, 9, 1, 7, 7, 7, 7, 7, 7, 7, 7, 2])?;
 
     for (name, entry) in entries(&me) {
-        seed("entry", name, &postcard::to_stdvec(&entry).expect("it is of known length"))?;
+        seed("entry", name, &postcard::to_vec(&entry).expect("it is of known length"))?;
     }
     Ok(())
 }

@@ -82,7 +82,7 @@ pub fn key<T: ExtensionContent>(owner: Option<NodeId>, realm: Realm, id: Id) -> 
 }
 
 pub fn body<T: ExtensionContent>(content: &T) -> EntryBody {
-    EntryBody::Extension(postcard::to_stdvec(content).unwrap_or_default())
+    EntryBody::Extension(postcard::to_vec(content).unwrap_or_default())
 }
 
 /// Decodes an extension, ignoring trailing fields of later releases. `None` if the bytes are not a `T`.

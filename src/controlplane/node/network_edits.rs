@@ -177,7 +177,7 @@ fn complete_subnets_in_entry(machine: &mut ClusterState, now: Now, id: Id, pools
     }
 
     let whole = NetworkBody { pools, ..written.clone() };
-    let fits = postcard::to_stdvec(&whole).is_ok_and(|bytes| bytes.len() + ENTRY_FRAME_LEN <= MAX_ENTRY_LEN);
+    let fits = postcard::to_vec(&whole).is_ok_and(|bytes| bytes.len() + ENTRY_FRAME_LEN <= MAX_ENTRY_LEN);
     if fits {
         machine.write(now, EntryKey::Network(id), Some(EntryBody::Network(whole)));
     }

@@ -383,7 +383,7 @@ fn split_into_edits<'a>(
 /// Writes a subject's new edits, and deletes its oldest ones beyond [`MAX_RULE_EDITS`].
 fn write_edits(machine: &mut ClusterState, now: Now, key: RulesKey, edits: Vec<RuleEdit>) {
     for edit in edits {
-        let bytes = postcard::to_stdvec(&edit).unwrap_or_default();
+        let bytes = postcard::to_vec(&edit).unwrap_or_default();
         // A repeated edit gets a key of its own. Under the earlier one's, it could lose to a concurrent deletion of
         // that key, as when its container restarts.
         let hash = Blake2s256::new_with_prefix(machine.replica().newest().0.to_be_bytes()).chain_update(&bytes);

@@ -122,7 +122,7 @@ mod tests {
         let json = serde_json::to_string(&id).unwrap();
         assert_eq!(json, format!("\"{}\"", "ab".repeat(32)));
         assert_eq!(serde_json::from_str::<Id>(&json).unwrap(), id);
-        assert_eq!(postcard::to_stdvec(&id).unwrap(), id.0);
+        assert_eq!(postcard::to_vec(&id).unwrap(), id.0);
         for wrong in
             ["\"\"", "\"ab\"", "7", &json.to_uppercase(), &json.replacen('a', "g", 1), &json.replace('b', "bb")]
         {

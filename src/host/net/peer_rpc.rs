@@ -277,7 +277,7 @@ async fn read_handshake(stream: &mut TcpStream, handshake: &mut RpcHandshake) ->
 }
 
 async fn send<T: Serialize>(stream: &mut TcpStream, session: &mut RpcSession, message: &T) -> io::Result<()> {
-    let bytes = postcard::to_allocvec(message).map_err(broken)?;
+    let bytes = postcard::to_vec(message).map_err(broken)?;
     stream.write_all(&session.seal(&bytes).map_err(broken)?).await
 }
 

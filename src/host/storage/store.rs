@@ -240,7 +240,7 @@ impl Store {
             let mut out = Vec::new();
             for record in records.iter().map_err(read_error)? {
                 let (_, value) = record.map_err(read_error)?;
-                out.push(postcard::from_bytes(value.value()).map_err(read_error)?);
+                out.push(decode_entry(value.value())?);
             }
             Ok(out)
         })
@@ -248,8 +248,8 @@ impl Store {
 
     /// The nodes' descriptions of themselves. Reads no other entries, of which there can be megabytes.
     pub(crate) fn nodes(&self) -> Result<Vec<(NodeId, NodeBody)>, Error> {
-        let first = postcard::to_allocvec(&EntryKey::Node(NodeId([0; 32]))).map_err(read_error)?;
-        let last = postcard::to_allocvec(&EntryKey::Node(NodeId([u8::MAX; 32]))).map_err(read_error)?;
+        let first = postcard::to_vec(&EntryKey::Node(NodeId([0; 32]))).map_err(read_error)?;
+        let last = postcard::to_vec(&EntryKey::Node(NodeId([u8::MAX; 32]))).map_err(read_error)?;
 
         self.with(|database| {
             let transaction = database.begin_read().map_err(read_error)?;
@@ -257,7 +257,7 @@ impl Store {
             let mut out = Vec::new();
             for record in records.range(first.as_slice()..=last.as_slice()).map_err(read_error)? {
                 let (_, value) = record.map_err(read_error)?;
-                let entry: SignedEntry = postcard::from_bytes(value.value()).map_err(read_error)?;
+                let entry = decode_entry(value.value())?;
                 if let (EntryKey::Node(id), Some(EntryBody::Node(node))) = (entry.key, entry.body) {
                     out.push((id, node));
                 }
@@ -349,8 +349,8 @@ impl StoreTransaction<'_> {
         if let EntryKey::Extension(_) = entry.key {
             self.raise_format(FORMAT_WITH_EXTENSIONS, "0.2")?;
         }
-        let key = postcard::to_allocvec(&entry.key).map_err(write_error)?;
-        let value = postcard::to_allocvec(entry).map_err(write_error)?;
+        let key = postcard::to_vec(&entry.key).map_err(write_error)?;
+        let value = postcard::to_vec(entry).map_err(write_error)?;
         let mut table = self.0.open_table(ENTRIES).map_err(write_error)?;
         table.insert(key.as_slice(), value.as_slice()).map_err(write_error)?;
         Ok(())
@@ -364,7 +364,7 @@ impl StoreTransaction<'_> {
 
     /// Deletes an entry; it need not exist.
     pub fn delete_entry(&self, key: &EntryKey) -> Result<(), Error> {
-        let key = postcard::to_allocvec(key).map_err(write_error)?;
+        let key = postcard::to_vec(key).map_err(write_error)?;
         let mut table = self.0.open_table(ENTRIES).map_err(write_error)?;
         table.remove(key.as_slice()).map_err(write_error)?;
         Ok(())
@@ -428,7 +428,7 @@ fn open(path: &Path) -> Result<Database, DatabaseError> {
         builder.set_repair_callback(|_| tracing::debug!("the state was not closed cleanly: checking it"));
         let mut database = match helper::client() {
             Some(_) => builder.create_with_backend(ReserveBackend(file))?,
-            None => builder.create_with_backend(FileBackend::new(file)?)?,
+            None => builder.create_with_backend(FileBackend::new(file))?,
         };
         if !database.check_integrity()? {
             tracing::warn!("the state was damaged: continuing from the last complete change");
@@ -450,6 +450,11 @@ fn open_private(path: &Path) -> io::Result<File> {
         file.set_permissions(fs::Permissions::from_mode(0o600))?;
     }
     Ok(file)
+}
+
+/// postcard's own errors, such as "Pop", would tell a user nothing.
+fn decode_entry(bytes: &[u8]) -> Result<SignedEntry, Error> {
+    postcard::from_bytes(bytes).map_err(|_| read_error("an entry is damaged"))
 }
 
 fn read_error(why: impl std::fmt::Display) -> Error {

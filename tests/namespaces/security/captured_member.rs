@@ -68,7 +68,7 @@ impl Thief {
         stream.read_exact(&mut answer).unwrap();
         shake.read(&answer).unwrap();
         let mut session = shake.into_session().unwrap();
-        let text = postcard::to_allocvec(request).unwrap();
+        let text = postcard::to_vec(request).unwrap();
         stream.write_all(&session.seal(&text).unwrap()).unwrap();
         let mut buffer = [0; 4096];
         loop {

@@ -30,7 +30,7 @@ pub(super) fn samples() -> Vec<Sample> {
     flows.push(flow(6000, udp, 2));
     flows.push((4096, v6(9), v6(2), v6(7), tcp, (7000, 80), 2, 0, numbers, 1));
     let format = 1;
-    let records = flows.iter().flat_map(|flow| postcard::to_stdvec(flow).unwrap());
+    let records = flows.iter().flat_map(|flow| postcard::to_vec(flow).unwrap());
     let bytes: Vec<u8> = [format].into_iter().chain(records).collect();
     let (restored, saved) = again(&bytes);
     assert_eq!(restored, flows.len());
@@ -46,7 +46,7 @@ fn with_ports(plain: &[u8]) -> Vec<u8> {
     let later = (0..).zip(called).map(|(n, (called, marks, port))| {
         let (ports, numbers) = ((9000, port), (1 << 20, 1 << 21, 1 << 30));
         let flow: Saved = (4096, v4(9), called, v4(7), 6, ports, 2, marks, numbers, 1);
-        postcard::to_stdvec(&(flow, (1024_u16 + n, 80_u16))).unwrap()
+        postcard::to_vec(&(flow, (1024_u16 + n, 80_u16))).unwrap()
     });
     let bytes: Vec<u8> = plain.iter().copied().chain(mark).chain(later.flatten()).collect();
     let (restored, saved) = again(&bytes);

@@ -41,7 +41,7 @@ impl Sample {
     where
         T: Serialize + DeserializeOwned + PartialEq + Debug + 'static,
     {
-        let bytes = postcard::to_stdvec(&value).unwrap();
+        let bytes = postcard::to_vec(&value).unwrap();
         Sample::new(name, bytes, move |bytes| match postcard::take_from_bytes::<T>(bytes) {
             Ok((read, rest)) => read == value && rest.is_empty(),
             Err(_) => false,

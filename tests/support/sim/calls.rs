@@ -112,7 +112,7 @@ impl World {
     where
         M: Serialize + DeserializeOwned + PartialEq,
     {
-        let bytes = postcard::to_allocvec(&message).expect("requests and responses are encodable");
+        let bytes = postcard::to_vec(&message).expect("requests and responses are encodable");
         let len = bytes.len();
         if len > MAX_RPC_MESSAGE_LEN {
             self.truth.violated(format!("host {from} has made a message of {len} bytes"));

@@ -84,8 +84,7 @@ pub fn replacements(seed: u64, hosts: usize, marks: &[usize]) -> Result<Vec<Cost
         if marks.iter().any(|mark| (number..number + SAMPLES).contains(mark)) {
             costs.join_bytes = costs.join_bytes.max(world.hosts[host].join_bytes);
             for (_, machine) in world.members() {
-                let sizes =
-                    machine.replica().entries().map(|e| postcard::experimental::serialized_size(e).unwrap_or(0));
+                let sizes = machine.replica().entries().map(|e| postcard::serialized_size(e).unwrap_or(0));
                 costs.entry_bytes = costs.entry_bytes.max(sizes.sum());
                 costs.entries = costs.entries.max(machine.replica().entries().count());
             }

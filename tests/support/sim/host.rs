@@ -217,7 +217,7 @@ impl Host {
 
     /// Makes the host a member, with the entries that another member has sent.
     pub fn become_member(&mut self, now: Now, dice: &mut Dice, entries: Vec<SignedEntry>) {
-        self.join_bytes = postcard::experimental::serialized_size(&entries).unwrap_or(0);
+        self.join_bytes = postcard::serialized_size(&entries).unwrap_or(0);
         self.disk = entries.into_iter().map(|e| (e.key, e)).collect();
         self.attachments.clear();
         self.joined = true;

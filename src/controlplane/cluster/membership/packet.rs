@@ -62,5 +62,5 @@ impl SwimPacket {
 }
 
 fn encoded<T: serde::Serialize>(item: &T) -> Vec<u8> {
-    postcard::to_stdvec(item).expect("structs of numbers fit into a buffer that grows")
+    postcard::to_vec(item).expect("structs of numbers fit into a buffer that grows")
 }

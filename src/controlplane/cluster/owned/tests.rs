@@ -54,8 +54,7 @@ fn a_range_that_ends_before_it_begins_has_nothing() {
 
 #[test]
 fn what_is_out_of_order_is_no_set_of_ranges() {
-    let decode =
-        |ranges: &[(u128, u128)]| postcard::from_bytes::<RangeSet>(&postcard::to_allocvec(ranges).unwrap()).ok();
+    let decode = |ranges: &[(u128, u128)]| postcard::from_bytes::<RangeSet>(&postcard::to_vec(ranges).unwrap()).ok();
     assert_eq!(decode(&[(0, 1), (3, u128::MAX)]), Some(set(&[(0, 1), (3, u128::MAX)])));
     assert_eq!(decode(&[]), Some(RangeSet::default()));
     for wrong in [
@@ -113,7 +112,7 @@ proptest! {
             (base / size..=(base + 74) / size).filter_map(whole).collect();
         prop_assert_eq!(&blocks, &expected);
         prop_assert_eq!(ranges.blocks(size), blocks.len() as u128);
-        let bytes = postcard::to_allocvec(&ranges).unwrap();
+        let bytes = postcard::to_vec(&ranges).unwrap();
         prop_assert_eq!(postcard::from_bytes::<RangeSet>(&bytes).unwrap(), ranges);
     }
 

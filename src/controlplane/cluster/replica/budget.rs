@@ -17,10 +17,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use postcard::ser_flavors::Flavor;
 use vxmesh_datapath::core::collections::sorted_list::SortedList;
 
 use super::super::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
+use super::field_count::count_fields;
+use super::gossip_queue::encoded_len;
 use super::key_lists;
 use crate::compact::CollectBTree;
 use crate::tables::Id;
@@ -370,36 +371,10 @@ pub(super) fn cost(entry: &SignedEntry) -> usize {
     if is_admission(entry) {
         return 0;
     }
-    let count = EntrySizeCounter { bytes: 0, fields: 0 };
-    let count = postcard::serialize_with_flavor(entry, count).unwrap_or_default();
-    ENTRY_OVERHEAD_BYTES + 2 * count
+    let further_fields = count_fields(entry).saturating_sub(FIELDS_IN_ENTRY_OVERHEAD);
+    ENTRY_OVERHEAD_BYTES + 2 * (encoded_len(entry) + FIELD_OVERHEAD_BYTES * further_fields)
 }
 
 pub(super) fn is_admission(entry: &SignedEntry) -> bool {
     matches!(entry.body, Some(EntryBody::Member(_)))
-}
-
-/// Counts what postcard writes: strings and numbers as fields, other bytes one by one.
-struct EntrySizeCounter {
-    bytes: usize,
-    fields: usize,
-}
-
-impl Flavor for EntrySizeCounter {
-    type Output = usize;
-
-    fn try_push(&mut self, _: u8) -> postcard::Result<()> {
-        self.bytes += 1;
-        Ok(())
-    }
-
-    fn try_extend(&mut self, data: &[u8]) -> postcard::Result<()> {
-        self.bytes += data.len();
-        self.fields += 1;
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<usize> {
-        Ok(self.bytes + FIELD_OVERHEAD_BYTES * self.fields.saturating_sub(FIELDS_IN_ENTRY_OVERHEAD))
-    }
 }

@@ -157,5 +157,5 @@ impl GossipQueue {
 
 /// Returns an entry's bytes on the wire. 0 if postcard cannot write the entry, which does not happen.
 pub(in crate::cluster) fn encoded_len(entry: &SignedEntry) -> usize {
-    postcard::experimental::serialized_size(entry).unwrap_or(0)
+    postcard::serialized_size(entry).unwrap_or(0)
 }

@@ -60,7 +60,7 @@ impl KeyList {
     }
 
     pub(super) fn body(&self) -> EntryBody {
-        EntryBody::Extension(postcard::to_stdvec(self).unwrap_or_default())
+        EntryBody::Extension(postcard::to_vec(self).unwrap_or_default())
     }
 
     /// The key under which this is a list of deleted keys. Two members that write the same list write one entry.

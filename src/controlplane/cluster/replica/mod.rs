@@ -9,6 +9,7 @@ mod buckets;
 mod budget;
 mod entry_map;
 mod extensions;
+mod field_count;
 mod gossip_queue;
 mod history;
 mod key_lists;

@@ -109,5 +109,5 @@ fn is_signed_by(node: NodeId, message: &[u8], signature: &NodeSignature) -> bool
 
 /// Returns the bytes that a signature covers.
 fn signed(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(message).expect("a growing buffer holds all, and every length is known")
+    postcard::to_vec(message).expect("a growing buffer holds all, and every length is known")
 }

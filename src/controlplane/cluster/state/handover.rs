@@ -54,7 +54,7 @@ impl ClusterState {
     /// Transfers all of `owned` but `kept`, unless the entry would be too long.
     pub(super) fn give_all(&mut self, resource: IpamResource, mut owned: OwnedRanges, to: NodeId, kept: &RangeSet) {
         let fits = owned.grant_all(to, kept)
-            && postcard::experimental::serialized_size(&owned).is_ok_and(|n| n + ENTRY_HEADER_LEN <= MAX_ENTRY_LEN);
+            && postcard::serialized_size(&owned).is_ok_and(|n| n + ENTRY_HEADER_LEN <= MAX_ENTRY_LEN);
         if fits {
             let key = EntryKey::OwnedRanges(self.me(), resource);
             self.local.replica.write(key, Some(EntryBody::OwnedRanges(owned)));

@@ -69,7 +69,7 @@ impl GossipPacket {
     /// Returns the bytes for [`GossipPacket::decode`].
     pub fn encode(&self) -> Vec<u8> {
         // postcard fails only on types that it does not support, and there are none here.
-        postcard::to_allocvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 
     /// Returns `None` if the bytes are not exactly one packet.

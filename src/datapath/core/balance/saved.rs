@@ -77,10 +77,10 @@ fn read_records(mut rest: &[u8]) -> SavedSections<'_> {
         }
 
         let record = match later {
-            true => postcard::take_from_bytes(rest),
+            true => postcard::take_from_bytes(rest).ok(),
             false => take_plain_flow(rest),
         };
-        let Ok((flow, after)) = record else {
+        let Some((flow, after)) = record else {
             return SavedSections { flows, is_damaged: true, ..SavedSections::default() };
         };
         flows.push(flow);
@@ -90,10 +90,10 @@ fn read_records(mut rest: &[u8]) -> SavedSections<'_> {
 }
 
 /// Reads a record of the first section, whose flows have the same ports before and after NAT.
-fn take_plain_flow(bytes: &[u8]) -> postcard::Result<(SavedFlowWithPorts, &[u8])> {
-    let (saved, rest): (SavedFlow, _) = postcard::take_from_bytes(bytes)?;
+fn take_plain_flow(bytes: &[u8]) -> Option<(SavedFlowWithPorts, &[u8])> {
+    let (saved, rest): (SavedFlow, _) = postcard::take_from_bytes(bytes).ok()?;
     let inner = saved.ports;
-    Ok((SavedFlowWithPorts { saved, inner }, rest))
+    Some((SavedFlowWithPorts { saved, inner }, rest))
 }
 
 /// The return paths, and the affinities behind them. `None` if there are none, or they cannot be read.
@@ -121,8 +121,8 @@ fn write(
     for record in flows {
         // Writing numbers and addresses to memory cannot fail.
         let (out, bytes) = match record.is_plain() {
-            true => (&mut out, postcard::to_stdvec(&record.saved)),
-            false => (&mut later, postcard::to_stdvec(&record)),
+            true => (&mut out, postcard::to_vec(&record.saved)),
+            false => (&mut later, postcard::to_vec(&record)),
         };
         out.extend(bytes.unwrap_or_default());
     }
@@ -134,7 +134,7 @@ fn write(
     // Return paths have no end mark, so a reader finds the affinities from the file's end, by their length and a
     // trailer.
     if !affinities.is_empty() {
-        let records = postcard::to_stdvec(affinities).unwrap_or_default();
+        let records = postcard::to_vec(affinities).unwrap_or_default();
         later.extend(SECTION_SEPARATOR.iter().chain(&records));
         later.extend((records.len() as u32).to_le_bytes());
         later.extend(AFFINITY_TRAILER);

@@ -52,7 +52,7 @@ impl SavedContainer {
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         // Writing numbers and addresses to memory cannot fail.
-        out.extend(postcard::to_stdvec(&(SAVED_CONTAINER_FORMAT, self)).unwrap_or_default());
+        out.extend(postcard::to_vec(&(SAVED_CONTAINER_FORMAT, self)).unwrap_or_default());
     }
 
     /// All containers up to the first unreadable one, and whether there was none.

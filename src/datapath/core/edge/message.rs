@@ -499,7 +499,7 @@ pub enum EgressFailure {
 /// Appends a value to a message.
 pub fn encode<T: Serialize>(value: &T, message: &mut Vec<u8>) {
     // postcard can serialize all of these types.
-    if let Ok(bytes) = postcard::to_stdvec(value) {
+    if let Ok(bytes) = postcard::to_vec(value) {
         message.extend(bytes);
     }
 }

@@ -67,7 +67,7 @@ pub enum Subject {
 impl Subject {
     /// The keys of its entries begin with this.
     pub fn digest(&self) -> [u8; 32] {
-        Blake2s256::digest(postcard::to_stdvec(self).unwrap_or_default()).into()
+        Blake2s256::digest(postcard::to_vec(self).unwrap_or_default()).into()
     }
 }
 

@@ -67,7 +67,7 @@ pub(super) struct Swarm {
 }
 
 pub(super) fn encoded_len(message: &impl Serialize) -> usize {
-    postcard::experimental::serialized_size(message).expect("messages are encodable")
+    postcard::serialized_size(message).expect("messages are encodable")
 }
 
 impl Swarm {

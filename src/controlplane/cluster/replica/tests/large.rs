@@ -93,7 +93,7 @@ fn rumours_fit_their_datagram_and_end() {
         pushed.extend(long.iter().map(|e| e.key));
         let mut once = BTreeSet::new();
         for entries in packets {
-            assert!(postcard::to_allocvec(&entries).unwrap().len() <= 1200);
+            assert!(postcard::to_vec(&entries).unwrap().len() <= 1200);
             assert!(entries.iter().all(|e| once.insert(e.key)), "once to each host a round");
         }
         once.iter().for_each(|key| *told.entry(*key).or_default() += 3);

@@ -190,7 +190,7 @@ fn sync(a: &mut Replica, b: &mut Replica) -> usize {
 }
 
 fn fits<T: serde::Serialize>(message: &T) {
-    let len = postcard::experimental::serialized_size(message).unwrap();
+    let len = postcard::serialized_size(message).unwrap();
     assert!(len < MAX_RPC_MESSAGE_LEN, "{len} bytes");
 }
 
@@ -335,7 +335,7 @@ fn every_body_can_be_read_back() {
     ] {
         let entry = me.sign_entry(key, EntryVersion(7), Some(body));
         assert_eq!(rules::shape(&entry), Ok(()));
-        let bytes = postcard::to_allocvec(&entry).unwrap();
+        let bytes = postcard::to_vec(&entry).unwrap();
         assert_eq!(postcard::from_bytes::<SignedEntry>(&bytes).unwrap(), entry);
     }
 }

@@ -116,7 +116,7 @@ fn the_largest_service_fits_an_entry() {
     let entry =
         |s: &ServiceBody| identity(2).sign_entry(KEY, EntryVersion(u64::MAX), Some(EntryBody::Service(s.clone())));
     assert_eq!(shape(&entry(&large)), Ok(()));
-    let len = postcard::to_allocvec(&entry(&large)).unwrap().len();
+    let len = postcard::to_vec(&entry(&large)).unwrap().len();
     assert!((MAX_ENTRY_LEN / 2..MAX_ENTRY_LEN).contains(&len), "{len}");
     large.weights.insert(Id([99; 32]), 1);
     large.check().unwrap_err();

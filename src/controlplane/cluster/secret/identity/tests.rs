@@ -82,7 +82,7 @@ fn entries() -> Vec<SignedEntry> {
 #[test]
 fn every_kind_of_entry_survives_the_wire_and_verifies() {
     for entry in entries() {
-        let bytes = postcard::to_stdvec(&entry).unwrap();
+        let bytes = postcard::to_vec(&entry).unwrap();
         let read: SignedEntry = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(read, entry);
         assert!(verify(&read), "{:?}", read.key);
@@ -134,7 +134,7 @@ proptest! {
     #[test]
     fn a_flipped_bit_is_found(which in 0usize..8, at: prop::sample::Index, bit in 0u8..8) {
         let entry = entries().remove(which);
-        let mut bytes = postcard::to_stdvec(&entry).unwrap();
+        let mut bytes = postcard::to_vec(&entry).unwrap();
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
         // Some changed bytes do not decode, and some decode to the same entry, which is no forgery.

@@ -38,9 +38,9 @@ fn sync(mesh: &mut Mesh) -> usize {
     let mut bytes = 0;
     while let Some(output) = mesh.hosts[0].output() {
         let ClusterOutput::Call { id: call, request, .. } = output else { continue };
-        bytes += postcard::to_stdvec(&request).unwrap().len();
+        bytes += postcard::to_vec(&request).unwrap().len();
         let response = mesh.hosts[1].request(mesh.now, id(0), request);
-        bytes += postcard::to_stdvec(&response).unwrap().len();
+        bytes += postcard::to_vec(&response).unwrap().len();
         mesh.hosts[0].answered(mesh.now, call, Some(response));
     }
     assert_eq!(mesh.digests(0), mesh.digests(1));

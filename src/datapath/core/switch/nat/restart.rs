@@ -41,7 +41,7 @@ impl NatState {
         let mut bytes = Vec::new();
         for record in host_processes.chain(clients).chain(nodes) {
             // Writing numbers and addresses to memory cannot fail.
-            bytes = postcard::to_extend(&record, bytes).unwrap_or_default();
+            let _ = postcard::to_extend(&record, &mut bytes);
         }
         bytes
     }

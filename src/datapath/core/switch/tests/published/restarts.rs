@@ -116,7 +116,7 @@ fn return_paths_follow_all_that_earlier_versions_read() {
     let flows = lab.switch.inside.balancer.save(lab.switch.outside.port(), lab.now);
     // Table, VNI, protocol, container's end, client's end, program, FINs, SYN seen, age.
     let record = (0_u8, VNI, protocol::TCP, vip(), gateway(), program(), 0_u8, true, 0_u32);
-    let expected = [flows, vec![0xff; 10], postcard::to_stdvec(&record).unwrap()].concat();
+    let expected = [flows, vec![0xff; 10], postcard::to_vec(&record).unwrap()].concat();
     assert_eq!(lab.switch.save_flows(lab.now), expected);
 }
 
