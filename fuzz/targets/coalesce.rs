@@ -66,9 +66,9 @@ fn frames(mut input: &[u8]) -> Vec<Vec<u8>> {
 }
 
 fn changed(mut frame: Vec<u8>, changes: &[u8]) -> Vec<u8> {
-    for change in changes.chunks_exact(2) {
-        if let Some(byte) = frame.get_mut(usize::from(change[0])) {
-            *byte = change[1];
+    for &[at, value] in changes.as_chunks().0 {
+        if let Some(byte) = frame.get_mut(usize::from(at)) {
+            *byte = value;
         }
     }
     frame

@@ -66,7 +66,7 @@ impl EndPattern {
             _ => (rest, Vec::new()),
         };
 
-        let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+        let host = host.strip_circumfix('[', ']').unwrap_or(host);
         // A port without a host, as in `:80`, matches every host.
         let selector = if host.is_empty() && !ports.is_empty() { None } else { Some(parse_selector(host)?) };
         Ok(EndPattern { selector, ports, protocols })
@@ -233,6 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(clippy::single_range_in_vec_init, reason = "the lists hold ranges of ports")]
     fn an_end_is_read_as_the_table_prints_it() {
         let name = |name: &str| Some(Selector::Name(name.to_owned()));
         let subnet = |net: &str| Some(Selector::Subnet(net.parse().unwrap()));

@@ -73,7 +73,7 @@ struct OpenApi {
 impl OpenApi {
     fn add(&mut self, route: &str, summary: &str) -> Operation<'_> {
         let (method, path) = route.split_once(' ').unwrap();
-        let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+        let names = path.split('/').filter_map(|part| part.strip_circumfix('{', '}'));
         let parameter = |name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } });
         let json = &mut self.paths[path][method.to_lowercase()];
         *json = json!({

@@ -36,7 +36,7 @@ pub(crate) fn check(lab: &ChaosLab, model: &ChaosModel) -> Vec<String> {
 /// two questions is there at the next try.
 fn compare(lab: &ChaosLab, fault: Option<InjectedFault>, at: usize) -> Result<(), String> {
     let status = cluster_status(&lab.hosts[at]);
-    for peer in 0..HOSTS {
+    for (peer, host) in lab.hosts.iter().enumerate() {
         let name = format!("h{peer}");
         if !status.checked.contains(&name) {
             let is_cut = fault.is_some_and(|fault| fault.stops_gossip(at, peer) || fault.separates(at, peer));
@@ -47,7 +47,7 @@ fn compare(lab: &ChaosLab, fault: Option<InjectedFault>, at: usize) -> Result<()
             continue;
         }
 
-        let own = lab.hosts[peer].api("GET", "/v1/status", &Value::Null).body;
+        let own = host.api("GET", "/v1/status", &Value::Null).body;
         for problem in serde_json::from_value::<StatusWithCodes>(own).unwrap().problems {
             if !status.problems.iter().any(|listed| listed.hosts.contains(&name) && is_same(listed, &problem)) {
                 return Err(format!("lacks what {name} says: {}", problem.problem.what));

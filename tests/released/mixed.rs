@@ -79,7 +79,7 @@ impl Mixed {
 
 /// Translates the warnings that releases up to 0.6 have for a service without a usable backend.
 fn in_todays_words(warning: &str) -> String {
-    match warning.strip_prefix("no endpoint of ").and_then(|rest| rest.strip_suffix(" takes traffic")) {
+    match warning.strip_circumfix("no endpoint of ", " takes traffic") {
         Some(service) => format!("{service} has no ready backend"),
         None => warning.replace("no endpoint within reach: attach some", "no reachable backend: attach one"),
     }
@@ -148,9 +148,9 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
     }
 
     // Both versions see the other's hosts come back.
-    for i in 0..4 {
-        mixed.hosts[i].kill_9();
-        mixed.hosts[i].restart();
+    for host in &mut mixed.hosts[..4] {
+        host.kill_9();
+        host.restart();
     }
     wait_members(&mixed.all());
     mixed.wait_same_tables();

@@ -52,7 +52,7 @@ fn exported_names(source: &str, is_released: impl Fn(&str) -> bool) -> Vec<&str>
 /// Returns the last part of each path that a release has in a documented module.
 fn released_names() -> BTreeSet<String> {
     let records: String = RELEASED.iter().map(|it| fs::read_to_string(recorded(it, "library")).unwrap()).collect();
-    let paths = records.lines().filter_map(|line| line.strip_prefix("use vxmesh::")?.strip_suffix(" as _;"));
+    let paths = records.lines().filter_map(|line| line.strip_circumfix("use vxmesh::", " as _;"));
     let paths = paths.filter(|path| DOCUMENTED_MODULES.contains(&words(path).next().unwrap()));
     let names = paths.map(|path| words(path).last().unwrap());
     names.map(str::to_owned).collect()

@@ -68,7 +68,7 @@ impl Bind {
     /// Reads the first part of `ADDRESS:PORT:TARGET`, where an IPv6 address is usually in brackets.
     #[doc(hidden)]
     pub fn from_mapping(text: &str) -> Option<Bind> {
-        let address = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
+        let address = text.strip_circumfix('[', ']');
         Bind::try_from(address.unwrap_or(text).to_owned()).ok()
     }
 

@@ -435,9 +435,9 @@ mod tests {
     fn a_token_file_is_read_as_people_save_it() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let token = JoinToken::new([7; 32], vxmesh_controlplane::cluster::secret::token::ClusterTag(*b"mesh1"));
-        std::fs::write(file.path(), format!("{}\n", &*token.reveal())).unwrap();
+        std::fs::write(file.path(), format!("{}\n", *token.reveal())).unwrap();
         assert_eq!(read_token(file.path()).unwrap().psk(), token.psk());
-        let saved = format!("\u{feff}To add a host, run:\r\n{}\r\n", &*token.reveal());
+        let saved = format!("\u{feff}To add a host, run:\r\n{}\r\n", *token.reveal());
         let saved: Vec<u8> = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
         std::fs::write(file.path(), saved).unwrap();
         assert_eq!(read_token(file.path()).unwrap().psk(), token.psk());

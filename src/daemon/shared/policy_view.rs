@@ -59,7 +59,7 @@ pub(in crate::daemon) fn uncovered_address(
 /// The narrowest target that lets an attempt reach a host of the cluster.
 fn target_on_host(tables: &Tables, place: PeerPlace, attempt: &Attempt<'_>) -> Target {
     let Attempt { peer, protocol, port, .. } = *attempt;
-    let range = Some((port, port)).filter(|_| protocol != ICMP);
+    let range = (protocol != ICMP).then_some((port, port));
     let ports = Ports { protocol: Some(protocol).filter(|protocol| *protocol != TCP), range };
 
     // A program on the container's own host is blocked, unless the rule says `host`.

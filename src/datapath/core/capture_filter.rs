@@ -73,6 +73,7 @@ mod tests {
     use crate::wire::testing::{Packet, Sum};
 
     #[test]
+    #[expect(clippy::single_range_in_vec_init, reason = "the lists hold ranges of ports")]
     fn a_frame_must_meet_each_condition_at_either_end() {
         for (v6, peer) in [(false, "10.0.0.2/32"), (true, "fd00::2/128")] {
             let frame = Packet { v6, ports: (40_000, 53), ..Packet::udp(b"hello") }.build(Sum::Zero);

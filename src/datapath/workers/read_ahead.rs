@@ -67,7 +67,7 @@ impl ReadAhead {
         };
 
         let mut queue = ring.submission();
-        let slots = self.memory.chunks_exact_mut(READ_AHEAD_SLOT_BYTES).take(count);
+        let slots = self.memory.as_chunks_mut::<READ_AHEAD_SLOT_BYTES>().0.iter_mut().take(count);
         for (slot_index, slot) in (0..).zip(slots) {
             // With RWF_NOWAIT the kernel does the reads within the call, one after the other, so the frames keep their
             // order.

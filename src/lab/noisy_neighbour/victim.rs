@@ -153,7 +153,7 @@ fn silence(arrivals: &[Option<Duration>]) -> Duration {
     let mut times: Vec<Duration> = arrivals.iter().flatten().copied().collect();
     times.extend([Duration::ZERO, end]);
     times.sort_unstable();
-    times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+    times.array_windows().map(|&[earlier, later]| later - earlier).max().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -58,9 +58,9 @@ pub(super) fn resolve(tables: &mut Tables, name: &str) -> Option<Vec<IpAddr>> {
     let DnsVerdict::Answer(reply) = answer(&view, DnsTransport::Datagram(4096), &query, 1) else {
         return None;
     };
-    let records = reply[query.len()..].chunks_exact(16);
-    let address = |r: &[u8]| IpAddr::from([r[12], r[13], r[14], r[15]]);
-    let mut addresses: Vec<IpAddr> = records.map(address).collect();
+    let (records, _) = reply[query.len()..].as_chunks();
+    let address = |r: &[u8; 16]| IpAddr::from([r[12], r[13], r[14], r[15]]);
+    let mut addresses: Vec<IpAddr> = records.iter().map(address).collect();
     addresses.sort();
     (reply[3] & 0xf == 0).then_some(addresses)
 }

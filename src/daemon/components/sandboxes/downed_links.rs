@@ -74,8 +74,7 @@ fn restore_link(shared: &DaemonShared, id: &Id) -> Result<bool, Error> {
     drop(state);
 
     let Some(namespace) = netns::of(&attachment)? else { return Ok(true) };
-    let default_route =
-        Some(DefaultRoutePriority::of(endpoint.container.as_deref())).filter(|_| endpoint.default_route);
+    let default_route = endpoint.default_route.then(|| DefaultRoutePriority::of(endpoint.container.as_deref()));
     namespace.run(|| {
         let netlink = Netlink::open()?;
         let Some(link) = own_link(&netlink, &attachment, &endpoint)? else { return Ok(true) };

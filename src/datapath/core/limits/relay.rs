@@ -41,7 +41,7 @@ impl RelayBudget {
         let now = now.as_nanos() as u64;
         let cost = bytes as u64 * 8_000_000_000 / self.bits_per_second.load(Relaxed);
 
-        let paid = self.full_at.fetch_update(Relaxed, Relaxed, |full_at| {
+        let paid = self.full_at.try_update(Relaxed, Relaxed, |full_at| {
             let has_tokens = full_at <= now + RELAY_BURST_NANOS;
             if has_tokens { Some(full_at.max(now) + cost) } else { None }
         });

@@ -49,6 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(clippy::single_range_in_vec_init, reason = "the lists hold ranges of ports")]
     fn a_container_keeps_only_a_port_that_the_kernel_could_have_given_it() {
         let ports = UdpSourcePorts {
             ephemeral: Some(500..=60_999),

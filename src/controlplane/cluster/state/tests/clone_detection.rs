@@ -110,8 +110,8 @@ fn who_recovers_the_cluster_goes_on_alone() {
 fn a_restored_server_recovers_and_keeps_its_absent_laptop() {
     for hosts in [2, 3] {
         let mut mesh = Mesh::new(hosts);
-        for n in 0..hosts {
-            mesh.hosts[n].describe(NodeBody { program: "0.5.0".into(), ..node(n) });
+        for (n, host) in mesh.hosts.iter_mut().enumerate() {
+            host.describe(NodeBody { program: "0.5.0".into(), ..node(n) });
         }
         mesh.run(3000);
         mesh.hosts[1].set_profile(mesh.now, NodeProfile { intermittent: true, listen: None });

@@ -23,8 +23,8 @@ pub(super) fn mesh(n: usize) -> Mesh {
     let mut mesh = Mesh::new(n);
     let now = mesh.now;
     mesh.hosts[0].publish_network(now, &network(1));
-    for n in 0..n {
-        mesh.hosts[n].write_endpoint(now, Id([n as u8; 32]), Some(endpoint(n)));
+    for (n, host) in mesh.hosts[..n].iter_mut().enumerate() {
+        host.write_endpoint(now, Id([n as u8; 32]), Some(endpoint(n)));
     }
     mesh.run(10_000);
     mesh

@@ -293,14 +293,14 @@ fn a_captured_member_removes_nobody() {
         // The other voters do not vote against a host that answers.
         let entries = known_to(&mesh, 2);
         let ask = RpcRequest::Vote { number, ballot, change: Box::new(change), entries };
-        for voter in 0..2 {
-            let answer = mesh.hosts[voter].request(now, id(2), ask.clone());
+        for voter in &mut mesh.hosts[..2] {
+            let answer = voter.request(now, id(2), ask.clone());
             assert!(matches!(answer, RpcResponse::Refused(_)), "{answer:?}");
         }
     }
     mesh.run(20_000);
-    for n in 0..3 {
-        assert_eq!(mesh.hosts[n].up().len(), 2);
+    for host in &mesh.hosts[..3] {
+        assert_eq!(host.up().len(), 2);
     }
 }
 
@@ -537,8 +537,8 @@ fn whom_only_the_removed_one_knew_never_belongs() {
     mesh.run(20_000);
     assert!(mesh.refused(0) > 0);
     assert_eq!(mesh.check(POOL), 256);
-    for n in 0..2 {
-        assert!(!mesh.hosts[n].replica().is_member(&id(3)), "host {n} takes it in");
+    for (n, host) in mesh.hosts[..2].iter().enumerate() {
+        assert!(!host.replica().is_member(&id(3)), "host {n} takes it in");
     }
     assert_eq!(mesh.digests(0), mesh.digests(1));
     assert_eq!(mesh.hosts[3].up(), [], "it is alone, and sees that");

@@ -552,7 +552,7 @@ fn after_a_restart_the_edge_tells_which_clients_are_still_there() {
         lab.switch = Switch::new(7);
         assert_eq!(lab.switch.restore_flows(&saved, Duration::ZERO, lab.now), (1, true));
         lab.switch.replan(&lab.plan, lab.now);
-        let placed = Some(at).filter(|_| still_there);
+        let placed = still_there.then_some(at);
         let origin = EdgeFlowOrigin::Client { listener: LISTENER, client: client(), udp: false, placed };
         let known = placed.map(|_| EdgeReport::Known { flow: FLOW, origin });
         for report in known.into_iter().chain([EdgeReport::Complete]) {

@@ -103,9 +103,9 @@ fn nothing_of_the_frame_or_its_network_can_be_read() {
         let plaintext = b"sixteen bytes or more of a payload that everybody knows";
         let (one, two) = (ends.seal(plaintext), ends.seal(plaintext));
         let word = sealed::word(network());
-        for part in plaintext.chunks_exact(4).chain([&word[..]]) {
+        for part in plaintext.as_chunks::<4>().0.iter().chain([&word]) {
             for sealed in [&one, &two] {
-                assert!(!sealed.windows(4).any(|bytes| bytes == part), "{}", ends.what);
+                assert!(!sealed.array_windows().any(|bytes| bytes == part), "{}", ends.what);
             }
         }
         // The two ciphertexts of one frame must differ too.
