@@ -9,14 +9,9 @@ use std::net::IpAddr;
 use vxmesh_controlplane::dns::name_in_address_query;
 use vxmesh_controlplane::node::NamespaceId;
 
-use super::{DescribedContainers, EndpointZone, EngineContainer, EngineNames, JoinedNetwork, is_backend_behind};
-
-/// A service of a Compose file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ComposeService {
-    pub(crate) project: String,
-    pub(crate) name: String,
-}
+use super::{
+    ComposeService, DescribedContainers, EndpointZone, EngineContainer, EngineNames, JoinedNetwork, is_backend_behind,
+};
 
 /// A container, and its place on one network.
 type NetworkMember<'a> = (&'a EngineContainer, &'a JoinedNetwork);

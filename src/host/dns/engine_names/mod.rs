@@ -21,8 +21,6 @@ use vxmesh_controlplane::dns::{DnsZone, name_in_address_query};
 use vxmesh_controlplane::node::{NamespaceId, NodeState};
 use vxmesh_controlplane::tables::Id;
 
-pub(crate) use self::links::ComposeService;
-
 /// How long a query waits for a dockerd that is silent. musl asks again after 2.5 s.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -36,6 +34,13 @@ pub(crate) struct EngineContainer {
     pub(crate) compose_service: Option<ComposeService>,
     /// In the order of Docker's resolver.
     pub(crate) networks: Vec<JoinedNetwork>,
+}
+
+/// A service of a Compose file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ComposeService {
+    pub(crate) project: String,
+    pub(crate) name: String,
 }
 
 /// A container's place on one network, of any driver.
