@@ -95,7 +95,7 @@ function pack(slots, spacing, height) {
   let top = 0;
   for (const slot of slots) {
     const run = { slots: [{ slot, top }], shift: slot.y - top };
-    for (let last = runs.at(-1); last && last.shift / last.slots.length > run.shift / run.slots.length; ) {
+    for (let last = runs.at(-1); last && last.shift / last.slots.length > run.shift / run.slots.length;) {
       run.slots.unshift(...last.slots);
       run.shift += last.shift;
       runs.pop();
