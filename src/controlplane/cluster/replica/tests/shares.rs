@@ -113,3 +113,16 @@ fn the_shares_of_made_up_members_have_a_limit_together() {
     assert!(replica.budget.used(BudgetAccount::Live).total <= limit);
     assert_eq!(replica.endpoints().count(), 30);
 }
+
+/// The numbers are those of 0.9. With others, the hosts of a mixed cluster would evict different entries.
+#[test]
+fn entries_cost_as_much_as_in_released_versions() {
+    let cost = |(key, body)| budget::cost(&identity(1).sign_entry(key, EntryVersion(60), body));
+
+    assert_eq!(cost((EntryKey::Member(id(2)), Some(admitted(2)))), 0);
+    assert_eq!(cost((EntryKey::Node(id(1)), Some(node("a")))), 1376);
+    assert_eq!(cost((EntryKey::Network(Id([1; 32])), Some(network(1, "app")))), 1418);
+    assert_eq!(cost((endpoint_key(1, 0), Some(endpoint(1)))), 1456);
+    assert_eq!(cost((endpoint_key(1, 0), None)), 1390);
+    assert_eq!(cost(heavy(1)), 670_232);
+}
