@@ -20,7 +20,7 @@ use crate::{SHORT_WAIT, daemons, holds_within, problems, wait_until};
 
 /// Returns the path of the binary under test.
 pub fn binary() -> &'static str {
-    // Cargo tells only the test programs at compile time. At run time, nextest and Cargo tell everybody.
+    // `env!` cannot be used here: Cargo sets this variable when it compiles or runs a test, but not for this library.
     static PATH: LazyLock<String> =
         LazyLock::new(|| std::env::var("CARGO_BIN_EXE_vxmesh").expect("start the test by Cargo or nextest"));
     &PATH
