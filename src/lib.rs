@@ -7,18 +7,14 @@
 //! * [`api`]: the routes of that API, and the types of its requests and responses.
 //! * [`wire`]: parsers and writers for Ethernet, IP, VXLAN and the virtio-net header, with checksums, GSO, GRO and NAT.
 //!
-//! The items, signatures and fields that a released version has in these three modules stay. A struct or an enum
+//! The items, signatures and fields that the last release documents in these modules stay. A struct or an enum
 //! gains fields or variants only if it is `#[non_exhaustive]`. Build such a request with its `new` or `Default`, and
 //! set its fields afterwards.
 //!
 //! # Internal modules
 //!
-//! All other modules are the `vxmesh` binary's own, and are hidden here. What versions 0.1 and 0.2 had in them stays
-//! usable under its old path. What was added later may change in any release. ARCHITECTURE.md describes them.
-
-#[macro_use]
-#[cfg_attr(test, allow(unused, unreachable_pub, reason = "see `released_names!`"))]
-mod compat;
+//! All other modules are the `vxmesh` binary's own, and are hidden here. They may change in any release.
+//! ARCHITECTURE.md describes them.
 
 #[warn(missing_docs)]
 pub mod api;
@@ -39,5 +35,3 @@ mod run;
 
 #[doc(inline)]
 pub use vxmesh_datapath::wire;
-
-released_names!(root);

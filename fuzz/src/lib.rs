@@ -6,11 +6,6 @@ use testing::ones_sum;
 use wire::frame::{Net, View};
 use wire::vnet::Kind;
 
-/// The targets need no names of released versions.
-macro_rules! released_names {
-    ($module:ident) => {};
-}
-
 #[path = "../../src/api/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the daemon, which is not compiled here, uses the rest")]
 pub mod api;

@@ -179,8 +179,6 @@ pub use vxmesh_datapath::core::limits::bandwidth::{Bandwidth, BitRate};
 pub use vxmesh_datapath::core::policy::{Action, Direction, RuleSpec};
 use vxmesh_datapath::wire::mac::Mac;
 
-released_names!(api);
-
 /// The socket at which the daemon listens by default.
 pub const DEFAULT_SOCKET: &str = "/run/vxmesh/vxmesh.sock";
 

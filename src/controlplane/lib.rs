@@ -21,10 +21,6 @@
 //! **This crate is internal to `vxmesh`:** depend on that crate instead. Only what `vxmesh` re-exports is stable, and
 //! only under its path there. Everything else may change in any release.
 
-#[macro_use]
-#[cfg_attr(test, allow(unused, unreachable_pub, reason = "see `released_names!`"))]
-mod compat;
-
 pub mod cluster;
 pub mod compact;
 pub mod dns;

@@ -51,5 +51,3 @@ pub(crate) mod tests;
 
 pub use self::control::Control;
 pub(crate) use self::shared::container_message::ContainerMessage;
-
-released_names!(daemon);

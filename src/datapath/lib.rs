@@ -7,10 +7,6 @@
 //! `vxmesh` for size, which takes half the time. A generic function is compiled in the crate that instantiates it, so
 //! the loops of the workers and of the edge process must not be generic over a type of `vxmesh`.
 
-#[macro_use]
-#[cfg_attr(test, allow(unused, unreachable_pub, reason = "see `released_names!`"))]
-mod compat;
-
 pub mod core;
 pub mod edge;
 pub mod sys;

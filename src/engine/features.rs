@@ -6,8 +6,6 @@ use serde::Serialize;
 
 use crate::host::inspect::doctor::{KernelFinding, KernelPart};
 
-released_names!(engine_features);
-
 /// Software that provides container networking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]

@@ -12,8 +12,6 @@ use anyhow::{Context, anyhow, ensure};
 
 use crate::host::os::text;
 
-released_names!(engine_steps);
-
 /// How long a step may take before it says what it waits for.
 const SILENT_WAIT_TIME: Duration = Duration::from_secs(2);
 

@@ -7,8 +7,6 @@ use anyhow::Context;
 
 use super::steps::{InstallSteps, is_own_link, link, remove};
 
-released_names!(engine_wireshark);
-
 /// The binary acts as an extcap if it is invoked under this name.
 pub const EXTCAP_LINK_NAME: &str = "vxmesh-extcap";
 

@@ -31,5 +31,3 @@ pub mod storage;
 pub(crate) mod thread_pools;
 
 pub use error::Error;
-
-released_names!(host);

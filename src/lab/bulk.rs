@@ -13,8 +13,6 @@ use std::time::{Duration, Instant};
 use crate::host::sandbox::netns::Namespace;
 use crate::lab::join_or_panic;
 
-released_names!(lab_bulk);
-
 /// Bytes written, and compared, at a time.
 const VERIFIED_BLOCK_BYTES: usize = 128 << 10;
 

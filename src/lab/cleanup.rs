@@ -22,8 +22,6 @@ use vxmesh_datapath::core::edge::message::{self, EdgeOrder};
 
 use crate::host::process::fd_store::PreviousHolder;
 
-released_names!(lab_cleanup);
-
 /// How long an edge process may take to exit.
 const LAB_EDGE_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -16,8 +16,6 @@ use super::underlay::UnderlaySite;
 use crate::api::{Cluster, ClusterJoin, Published, ServiceCreate, Status, Token};
 use crate::client::Client;
 
-released_names!(lab_host);
-
 /// For a daemon to start, exit or reach a status, on a busy machine.
 const LAB_DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -5,8 +5,6 @@ use std::thread;
 
 use nix::sys::signal::{SigSet, Signal};
 
-released_names!(lab_interrupt);
-
 /// SIGINT, SIGTERM and SIGHUP, blocked.
 #[derive(Debug)]
 pub struct BlockedSignals(SigSet);

@@ -17,8 +17,6 @@ use super::cleanup::until;
 use crate::host::net::netlink::{KernelLink, Netlink};
 use crate::host::sandbox::netns::Namespace;
 
-released_names!(lab_link);
-
 /// One end of a veth pair.
 #[derive(Clone, Copy, Debug)]
 pub struct VethEnd<'a> {

@@ -34,8 +34,6 @@ use std::io;
 
 use crate::host::error::is_timeout_or_eintr;
 
-released_names!(lab);
-
 /// Joins a thread and propagates its panic.
 fn join_or_panic<T>(thread: std::thread::JoinHandle<T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -8,8 +8,6 @@ use std::time::Duration;
 use crate::host::net::ping::{EchoOutcome, EchoSocket};
 use crate::host::sandbox::netns::Namespace;
 
-released_names!(lab_ping);
-
 /// The results of some echo requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PingStats {

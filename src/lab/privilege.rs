@@ -2,8 +2,6 @@
 
 use crate::host::privsep::privilege;
 
-released_names!(lab_privilege);
-
 /// How this process got its capabilities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LabPrivilege {

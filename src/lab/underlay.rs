@@ -8,8 +8,6 @@ use std::sync::Arc;
 use super::link::{self, VethEnd};
 use crate::host::sandbox::netns::Namespace;
 
-released_names!(lab_underlay);
-
 /// The hosts' interface to the underlay.
 const LAB_UNDERLAY_IFNAME: &str = "eth0";
 

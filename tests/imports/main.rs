@@ -14,7 +14,6 @@ use source::Source;
 
 /// The top-level modules, and the modules that each may import.
 const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
-    ("compat", &["api", "controlplane", "core", "daemon", "edge", "engine", "host", "lab", "wire", "workers"]),
     ("wire", &[]),
     ("core", &["wire"]),
     ("sys", &[]),
@@ -50,7 +49,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
 ];
 
 /// The only files outside `lab` that use it.
-const LAB_USERS: &[&str] = &["src/cli/commands/bench.rs", "src/cli/commands/demo.rs", "src/compat.rs"];
+const LAB_USERS: &[&str] = &["src/cli/commands/bench.rs", "src/cli/commands/demo.rs"];
 
 /// Modules that a simulator must be able to run: without I/O, clock, threads or randomness of their
 /// own, except in tests.

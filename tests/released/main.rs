@@ -36,7 +36,6 @@ mod costs;
 mod docker_state;
 mod drain;
 mod edge_process;
-mod library;
 mod lists;
 mod mixed;
 mod nat;

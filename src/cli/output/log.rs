@@ -17,7 +17,6 @@ use tracing_subscriber::registry::{LookupSpan, Registry};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{fmt as lines, registry, reload};
 
-use super::log_targets::with_moved_targets;
 use crate::daemon::status::events::{self, EventRecorder};
 use crate::host::config::LogFormat;
 
@@ -36,7 +35,7 @@ impl LogLevelHandle {
 
 fn filter(verbose: u8, level: &str) -> Targets {
     let asked = env::var("RUST_LOG").ok().and_then(|rules| rules.parse().ok());
-    asked.map_or_else(|| targets(verbose, level), with_moved_targets)
+    asked.unwrap_or_else(|| targets(verbose, level))
 }
 
 /// Starts logging at `level`, or one level more verbose for each `-v`. `RUST_LOG` overrules both.

@@ -4,7 +4,6 @@ pub(super) mod cluster_view;
 pub(super) mod container_names;
 pub(super) mod help;
 pub(super) mod log;
-mod log_targets;
 pub(super) mod seal;
 pub(super) mod template;
 pub(super) mod traffic_text;

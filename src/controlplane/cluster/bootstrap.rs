@@ -20,8 +20,6 @@ use super::entry::NodeId;
 use super::rpc::RpcResponse;
 use crate::compact::{CollectBTree, OrderBy};
 
-released_names!(cluster_bootstrap);
-
 /// The backoff after the first round. It doubles with each further round.
 const INITIAL_BOOTSTRAP_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BOOTSTRAP_BACKOFF: Duration = Duration::from_secs(8);

@@ -18,8 +18,6 @@ use crate::tables::{Id, NetworkBody, ServiceBody};
 pub use vxmesh_datapath::core::keys::ClusterSecret;
 pub use vxmesh_datapath::core::node_id::{NodeId, NodeSignature};
 
-released_names!(cluster_entry);
-
 impl SignedEntry {
     /// The merge rule: whether this entry replaces `other`, an entry with the same key. Last writer wins, with
     /// exceptions for services and admissions. The order is total, so replicas converge whatever the order of arrival.

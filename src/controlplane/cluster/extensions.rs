@@ -14,8 +14,6 @@ use serde::{Deserialize, Serialize};
 use super::entry::{EntryBody, EntryKey, ExtensionKey, NodeId, Realm};
 use crate::tables::Id;
 
-released_names!(cluster_extensions);
-
 /// The content of an extension.
 pub trait ExtensionContent: Serialize + DeserializeOwned {
     /// Identifies the type on disk and on the wire. Never reuse a number.

@@ -26,5 +26,3 @@ pub mod rpc;
 pub mod secret;
 pub mod state;
 pub mod voting;
-
-released_names!(cluster);

@@ -17,8 +17,6 @@ use super::secret::identity::NodeIdentity;
 use super::voting::{AcceptorState, Ballot, MembershipChange};
 use crate::tables::Id;
 
-released_names!(cluster_rpc);
-
 /// The longest encoded request or response, in bytes. Longer ones are refused unread. A longer sync takes
 /// several rounds.
 pub const MAX_RPC_MESSAGE_LEN: usize = 4 << 20;

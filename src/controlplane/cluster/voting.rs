@@ -16,8 +16,6 @@ use serde::{Deserialize, Serialize};
 
 use vxmesh_datapath::core::node_id::{NodeId, NodeSignature};
 
-released_names!(cluster_voting);
-
 pub const MAX_VOTERS: usize = 7;
 
 /// A Paxos ballot (proposal number). The greater of two is the later one.

@@ -21,8 +21,6 @@ use vxmesh_datapath::core::Now;
 
 use super::message::{DnsRequest, DnsTransport};
 
-released_names!(dns_forward);
-
 /// The most queries that wait for upstream resolvers.
 pub const MAX_PENDING_QUERIES: usize = 1024;
 /// The most pending queries of one client, so that others still get answers while it floods.

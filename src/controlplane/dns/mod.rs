@@ -60,8 +60,6 @@ pub use vxmesh_datapath::core::frames::gateway_dns::CLUSTER_DOMAIN;
 pub(crate) use zone::ZoneRole;
 pub use zone::{DnsView, DnsZone, KnownNameSets, KnownNames, ZoneService, ZoneTask};
 
-released_names!(dns);
-
 /// What to do with a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DnsVerdict {

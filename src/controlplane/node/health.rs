@@ -19,8 +19,6 @@ use vxmesh_datapath::core::balance::BackendHealth;
 
 use crate::tables::{Health, Probe};
 
-released_names!(node_health);
-
 /// The longest interval while the state of a backend is unknown.
 const STARTING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -99,8 +99,6 @@ use crate::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Tables};
 pub use crate::tables::{Origin, Sandbox};
 pub use vxmesh_datapath::core::tap_kind::TapKind;
 
-released_names!(node);
-
 /// The control-plane state of one node. Each command is a method.
 #[derive(Debug)]
 pub struct NodeState {

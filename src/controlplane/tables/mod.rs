@@ -98,5 +98,3 @@ pub use state::Tables;
 pub use underlay::LocalUnderlay;
 pub use vxmesh_datapath::core::id::Id;
 pub use vxmesh_datapath::wire::protocol::Protocol;
-
-released_names!(tables);

@@ -44,8 +44,6 @@ use crate::host::sandbox::interface::{OpenedTap, one_per_family, open_tap, own_l
 use crate::host::sandbox::netns::{self, Namespace};
 use crate::host::storage::store::{ENGINE_NETWORK_SETTINGS, ENGINE_NETWORKS};
 
-released_names!(daemon_engine);
-
 /// How long an engine may take to configure an interface.
 const ENGINE_SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(1);

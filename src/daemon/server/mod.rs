@@ -28,8 +28,6 @@ use crate::host::http::unix::{self, UnixPeer};
 use crate::host::os::socket_file::{self, SocketFile};
 use crate::host::thread_pools::{STATUS_THREADS, blocking, blocking_reserved};
 
-released_names!(daemon_server);
-
 /// The listening socket. Access to it is the API's authorization. Dropping it unlinks the socket file.
 #[derive(Debug)]
 pub struct ApiSocket {

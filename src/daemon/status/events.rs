@@ -22,8 +22,6 @@ use crate::daemon::shared::fan_out::MAX_CONCURRENT_CALLS;
 use crate::daemon::shared::state::locked;
 use crate::host::error::Error;
 
-released_names!(daemon_events);
-
 const MAX_LOGGED_EVENTS: usize = 1000;
 /// Counts messages and fields only.
 const MAX_EVENT_LOG_BYTES: usize = 256 << 10;

@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use crate::wire::mac::Mac;
 
-released_names!(core_shard);
-
 /// Identifies one of the 15 container shards, or the common shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(u8);

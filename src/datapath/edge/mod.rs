@@ -115,8 +115,6 @@ use udp_recv::UdpRecvBuffers;
 
 use crate::sys::priority;
 
-released_names!(edge);
-
 /// File descriptors that no flow may take: the process's own, the first listeners, the daemon's connection.
 const EDGE_RESERVED_FDS: usize = 256;
 /// Bytes of the host's memory that are budgeted for each TCP connection. An idle one takes a quarter.

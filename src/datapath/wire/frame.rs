@@ -358,8 +358,6 @@ pub(super) fn ipv6_address(bytes: &[u8]) -> IpAddr {
     Ipv6Addr::from(octets).into()
 }
 
-released_names!(wire_frame);
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -76,8 +76,6 @@ pub mod verify;
 pub mod vnet;
 pub mod vxlan;
 
-released_names!(wire);
-
 /// The big-endian number at `at`.
 fn get16(bytes: &[u8], at: usize) -> u16 {
     u16::from_be_bytes([bytes[at], bytes[at + 1]])

@@ -11,8 +11,6 @@ use crate::core::plan::PortId;
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::FlowTally;
 
-released_names!(workers_counters);
-
 /// A counter with a single writer and any number of readers.
 #[derive(Debug, Default)]
 pub(super) struct Counter(AtomicU64);

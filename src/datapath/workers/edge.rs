@@ -13,8 +13,6 @@ use super::privileged_ports::PrivilegedPortBinder;
 use crate::core::edge::message::{self, EdgeOrder, EdgePortRoom, EdgeReport};
 use crate::sys::fd_passing;
 
-released_names!(workers_edge);
-
 /// Bytes of orders that may wait while the edge process is busy. More orders are lost.
 const MAX_EDGE_BACKLOG_BYTES: usize = 1 << 20;
 

@@ -96,5 +96,3 @@ pub use shaping::PortLimits;
 pub use source_ports::reserved_ports;
 pub use udp::{UNDERLAY_SOCKET_BUFFER, gso_distrust, gso_unsupported, never_fragment, try_underlay};
 pub use uplink::UplinkSettings;
-
-released_names!(workers);

@@ -14,8 +14,6 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::tap::open_as_vmm;
 use crate::wire::vnet;
 
-released_names!(workers_vm_socket);
-
 /// The largest frame, with its Ethernet header.
 const MAX_VM_FRAME_LEN: usize = 65_535 + 18;
 /// Frames to the VM are written together until they have this many bytes.

@@ -18,8 +18,6 @@ use tokio::time::timeout;
 use crate::host::helper;
 use crate::host::helper::protocol::HelperConnection;
 
-released_names!(engine_docker_api);
-
 /// The size limit of a response body, in bytes.
 const MAX_DOCKER_RESPONSE_SIZE: usize = 64 << 20;
 /// Applies to the response's head, and again to its body.

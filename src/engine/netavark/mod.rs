@@ -24,8 +24,6 @@ use crate::api;
 use crate::client::Client;
 use crate::host::config::user_dirs::UserDirs;
 
-released_names!(engine_netavark);
-
 /// The name of the driver, and of the plug-in's file.
 pub const NETAVARK_DRIVER: &str = "vxmesh";
 /// The name of the directory with netavark's plug-ins.

@@ -35,8 +35,6 @@ pub use settings::{CipherSetting, DaemonSettings, LogFormat, LogLevel, OffloadMo
 pub(crate) use settings::{address, destination, host};
 pub use workers::WorkerCount;
 
-released_names!(host_config);
-
 pub const DEFAULT_CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
 
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/vxmesh";

@@ -38,8 +38,6 @@ pub(crate) use routes::DefaultRoutePriority;
 pub use routes::KernelRoute;
 pub(crate) use socket::{InterfaceChanges, KernelEvents};
 
-released_names!(host_netlink);
-
 /// The IFLA_IFALIAS that marks vxmesh's interfaces. `ip link` shows it.
 const VXMESH_IFALIAS: &str = "vxmesh";
 

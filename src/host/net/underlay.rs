@@ -18,8 +18,6 @@ pub(crate) use self::select::VtepSelection;
 use super::netlink::{KernelLink, KernelRoute, Netlink, RouteWatch};
 use crate::host::error::Error;
 
-released_names!(host_underlay);
-
 /// Finds the VTEP. The error is a [`Error::Refused`] if this host has no address to advertise at present.
 pub(crate) fn select(
     netlink: &Netlink,

@@ -27,8 +27,6 @@ use super::{data_path, flows};
 use crate::host::error::{Error, failed};
 use crate::host::helper;
 
-released_names!(host_store);
-
 /// A table of JSON records by id.
 pub type StoreTable = TableDefinition<'static, &'static str, &'static [u8]>;
 

@@ -12,8 +12,6 @@ use crate::lab::host::LabHost;
 use crate::lab::noisy_neighbour::NoisyTenant;
 use crate::lab::{ethtool, link};
 
-released_names!(lab_bench_lanes);
-
 /// The kind of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]

@@ -67,8 +67,6 @@ use report::{BenchLaneResult, BenchReport, BenchRowResult};
 use rows::BenchRow;
 use sample::BenchSample;
 
-released_names!(lab_bench);
-
 /// 128 + SIGINT, as shells report it.
 const BENCH_EXIT_SIGINT: i32 = 130;
 

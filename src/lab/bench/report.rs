@@ -15,8 +15,6 @@ use super::sample::BenchSample;
 use super::stats::{SampleSummary, ratios};
 use crate::host::os::build_profile::{UNOPTIMIZED_NOTE, is_unoptimized};
 
-released_names!(lab_bench_report);
-
 /// The result of a run.
 #[derive(Debug, Serialize)]
 pub struct BenchReport {

@@ -17,8 +17,6 @@ use super::load::udp::DatagramShape;
 use super::uplink::LineLoad;
 use crate::lab::noisy_neighbour::Attack;
 
-released_names!(lab_bench_rows);
-
 /// A line of the result.
 #[derive(Debug)]
 pub struct BenchRow {

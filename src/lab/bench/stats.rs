@@ -4,8 +4,6 @@ use serde::Serialize;
 
 use vxmesh_controlplane::compact::OrderBy;
 
-released_names!(lab_bench_stats);
-
 /// A summary of a few numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct SampleSummary {

@@ -22,8 +22,6 @@ use std::net::Ipv4Addr;
 use crate::host::sandbox::netns::Namespace;
 pub use attack::{Attack, RunningAttack};
 
-released_names!(lab_noisy_neighbour);
-
 /// A container on a network.
 #[derive(Debug)]
 pub struct TenantContainer {

@@ -14,8 +14,6 @@ use nix::sys::prctl::set_timerslack;
 use crate::host::sandbox::netns::Namespace;
 use crate::lab::{ignore_enobufs, received};
 
-released_names!(lab_noisy_neighbour_victim);
-
 /// Time from one packet to the next.
 const VICTIM_SEND_INTERVAL: Duration = Duration::from_millis(1);
 const VICTIM_PAYLOAD_BYTES: usize = 64;

@@ -21,8 +21,6 @@ use super::owned::{self, NumberRange, OwnedRanges, RangeRequest, RangeSet};
 use crate::compact::{CollectBTree, OrderBy};
 use crate::tables::{FIRST_VNI, Id, Refusal, listed};
 
-released_names!(cluster_allocate);
-
 /// All VNIs but 0, which no network has.
 pub const ALL_VNIS: NumberRange = NumberRange { first: 1, last: Vni::MAX as u128 };
 /// The VNIs that a network gets unless its user names one.

@@ -55,8 +55,6 @@ pub use self::settings::{GOSSIP_FAN_OUT, GOSSIP_INTERVAL, MAX_GOSSIP_PAYLOAD};
 use self::{health::LocalHealth, health::SwimProbe, timers::SwimTimers};
 use crate::cluster::entry::NodeId;
 
-released_names!(cluster_membership);
-
 /// Actions and events for the caller, to be handled in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SwimOutput {

@@ -29,8 +29,6 @@ use vxmesh_datapath::core::node_id::NodeId;
 use crate::compact::OrderBy;
 pub use ranges::{NumberRange, RangeSet};
 
-released_names!(cluster_owned);
-
 /// The most blocks in one transfer.
 const MAX_TRANSFER_BLOCKS: u128 = 256;
 /// The most ranges that a leaving node transfers. The smaller ones are reclaimed after its removal.

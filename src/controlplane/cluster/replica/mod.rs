@@ -42,8 +42,6 @@ use super::secret::identity::NodeIdentity;
 use super::voting::MembershipChange;
 use crate::tables::{Id, NetworkBody};
 
-released_names!(cluster_replica);
-
 /// Entries that were replaced, by key; `None` for keys that had no entry.
 pub type ReplacedEntries = BTreeMap<EntryKey, Option<SignedEntry>>;
 

@@ -24,8 +24,6 @@ use crate::cluster::entry::NodeId;
 #[cfg(test)]
 mod tests;
 
-released_names!(cluster_secret_envelope);
-
 const ENVELOPE_FORMAT: u8 = 1;
 const ENVELOPE_HEADER_LEN: usize = 29;
 const ENVELOPE_SENDER_LEN: usize = 32;

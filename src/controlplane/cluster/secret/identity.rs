@@ -15,8 +15,6 @@ use crate::cluster::voting::{Ballot, MembershipChange};
 #[cfg(test)]
 mod tests;
 
-released_names!(cluster_secret_identity);
-
 /// Domain separation: entry signatures cover this prefix, so that no other signature by the same key passes for one.
 const ENTRY_SIGNATURE_DOMAIN: &str = "vxmesh entry 1";
 /// Domain separation for votes.

@@ -23,5 +23,3 @@ pub mod session;
 #[cfg(test)]
 mod testing;
 pub mod token;
-
-released_names!(cluster_secret);

@@ -29,8 +29,6 @@ use super::token::{ClusterTag, JoinToken};
 #[cfg(test)]
 mod tests;
 
-released_names!(cluster_secret_noise);
-
 /// The purpose of a connection, sent as the first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]

@@ -11,8 +11,6 @@ use crate::cluster::entry::NodeId;
 #[cfg(test)]
 mod tests;
 
-released_names!(cluster_secret_replay);
-
 /// The tolerated reordering: how many later datagrams of a session may overtake an earlier one.
 pub const GOSSIP_REPLAY_WINDOW: u64 = GossipReplayWindow::SIZE;
 

@@ -20,8 +20,6 @@ use crate::cluster::rpc::MAX_RPC_MESSAGE_LEN;
 #[cfg(test)]
 mod tests;
 
-released_names!(cluster_secret_session);
-
 const NOISE_LENGTH_PREFIX_LEN: usize = 2;
 const NOISE_TAG_LEN: usize = 16;
 const NOISE_END_FLAG_LEN: usize = 1;

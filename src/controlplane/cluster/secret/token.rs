@@ -15,8 +15,6 @@ use vxmesh_datapath::core::keys::derive;
 #[cfg(test)]
 mod tests;
 
-released_names!(cluster_secret_token);
-
 /// The prefix of all tokens in this format.
 const PREFIX: &str = "vxmesh-1-";
 const CLUSTER_TAG_LEN: usize = 5;

@@ -137,8 +137,6 @@ use super::replica::Replica;
 use super::secret::envelope::{EnvelopeOpener, EnvelopeSealer};
 use crate::tables::{Id, NetworkBody};
 
-released_names!(cluster_state);
-
 /// The time between two calls of [`ClusterState::mix_entropy`].
 const ENTROPY_MIX_INTERVAL: Duration = Duration::from_secs(1);
 

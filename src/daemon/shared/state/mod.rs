@@ -59,8 +59,6 @@ use crate::host::sandbox::netns::Namespace;
 use crate::host::storage::engine_ports::EnginePorts;
 use crate::host::storage::store::{self, Store};
 
-released_names!(daemon_state);
-
 /// The daemon's shared parts: the locked state, the disk and the data plane.
 #[derive(Debug)]
 pub struct DaemonShared {

@@ -67,5 +67,3 @@ pub use saved::{join_saved, split_saved_by_shard};
 
 pub use super::conntrack::TcpSegment;
 pub use super::plan::{BackendHealth, FormerPort, Scheduler, Vip, VipBackend, VipSpec};
-
-released_names!(core_balance);

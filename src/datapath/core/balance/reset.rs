@@ -5,8 +5,6 @@ use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
 
-released_names!(core_balance_reset);
-
 /// Sequence number, acknowledgement number and flags of a segment.
 pub type SeqAckFlags = (u32, u32, u8);
 

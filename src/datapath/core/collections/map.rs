@@ -3,8 +3,6 @@
 //! The seed is random for each daemon and comes from outside, so that nobody can make keys collide
 //! on purpose. Never iterate over these maps where the order is visible.
 
-released_names!(core_collections_map);
-
 /// A map whose hash is keyed by the seed given to [`map`].
 pub type SeededMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::FixedState>;
 

@@ -1,8 +1,6 @@
 //! Anti-replay window: remembers which counters were seen under one sender's key, as a bitmap in a ring of blocks
 //! (RFC 6479).
 
-released_names!(core_collections_replay_window);
-
 /// Counters in a block.
 const REPLAY_BLOCK_BITS: u64 = u64::BITS as u64;
 

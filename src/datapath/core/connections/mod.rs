@@ -97,8 +97,6 @@ use rule_lookup::ContainerRules;
 pub(crate) use rule_lookup::is_refused_flood;
 pub(crate) use saved::SavedContainer;
 
-released_names!(core_connections);
-
 /// The maximum number of records of one container. Its tables then take 21 MB.
 pub const MAX_RECORDS_PER_CONTAINER: usize = 110_000;
 /// The maximum number of records of all containers, beside the guaranteed ones.

@@ -17,8 +17,6 @@ use crate::core::plan::{IngressTarget, OtherFamilyLimits};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
-released_names!(core_edge_flows);
-
 /// The limit of egress flows until the edge process reports its capacity. Version 0.1 never does.
 const DEFAULT_MAX_EGRESS_FLOWS: usize = 8192;
 

@@ -18,8 +18,6 @@ use super::EdgeFlowId;
 use super::inspector::NameInspector;
 use super::message::{ContainerSocket, EdgeFlowOrigin};
 
-released_names!(core_edge_handover);
-
 pub const HANDOVER_READY: &[u8] = &[1];
 pub const HANDOVER_TAKEN: &[u8] = &[2];
 /// The most descriptors in a message.

@@ -12,8 +12,6 @@ use crate::core::Now;
 use crate::core::collections::map::{self, SeededMap};
 use crate::core::conntrack::{FlowKey, INGRESS_SYN_TIMEOUT, TcpSegment};
 
-released_names!(core_edge_handshakes);
-
 const MAX_INGRESS_HANDSHAKES: usize = 8192;
 /// The minimum time between two searches for expired handshakes.
 const HANDSHAKE_PURGE_INTERVAL: Duration = Duration::from_secs(1);

@@ -16,8 +16,6 @@ use serde::{Deserialize, Serialize};
 
 use super::EdgeFlowId;
 
-released_names!(core_edge_message);
-
 /// The largest message in bytes.
 pub const MAX_EDGE_MESSAGE_LEN: usize = 32 << 10;
 /// The longest echo request or reply that crosses the NAT, in bytes. Must fit into a message.

@@ -37,8 +37,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::mac::Mac;
 
-released_names!(core_edge);
-
 /// The id of a flow between a container and the outside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EdgeFlowId(pub u32);

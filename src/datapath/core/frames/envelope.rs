@@ -11,8 +11,6 @@ use crate::wire::checksum;
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 
-released_names!(core_frames_envelope);
-
 /// Hop limit of the host's own packets, except those of neighbor discovery.
 pub const DEFAULT_HOP_LIMIT: u8 = 64;
 

@@ -14,8 +14,6 @@ use crate::wire::nat::{Side, is_partial, readdress, readdress_error};
 use crate::wire::quote::Quote;
 use crate::wire::vnet::{self, Header, Offload};
 
-released_names!(core_frames_guest_nat);
-
 /// The offsets of MAC and IPv4 address in an ARP frame: the sender's, then the target's.
 const ARP_ADDRESS_OFFSETS: [(usize, usize); 2] = [(22, 28), (32, 38)];
 

@@ -14,8 +14,6 @@ use super::kdf::derive;
 #[cfg(test)]
 mod tests;
 
-released_names!(core_keys_resolver);
-
 const NOISE_KEY_LEN: usize = 32;
 const CHACHAPOLY_TAG_LEN: usize = 16;
 

@@ -61,8 +61,6 @@ pub use self::target::{ForwardTarget, Neighbor, PortId};
 pub use self::udp_sources::UdpSourcePorts;
 pub use self::vip::{FormerPort, Vip, VipSpec};
 
-released_names!(core_plan);
-
 /// All networks that have an endpoint on this host.
 #[derive(Debug)]
 pub struct Plan {

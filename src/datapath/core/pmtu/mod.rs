@@ -27,8 +27,6 @@ use rand_core::{Rng, SeedableRng};
 
 use super::Now;
 
-released_names!(core_pmtu);
-
 /// After this many lost probes, a size counts as too large (RFC 8899, section 5.1.2).
 pub const MAX_PMTU_PROBES: u32 = 3;
 /// Unanswered probes that are remembered for each peer: those of at least 15 s.

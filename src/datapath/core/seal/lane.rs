@@ -15,8 +15,6 @@ use crate::core::stats::drops::DropReason;
 use crate::wire::sealed::{self, HEADER, HEADROOM, Header, TAG};
 use crate::wire::vxlan::Vni;
 
-released_names!(core_seal_lane);
-
 /// The lanes in a row: one from each sending shard. A row belongs to one receiving shard.
 pub const LANES_PER_ROW: u8 = 16;
 

@@ -90,8 +90,6 @@ use crate::core::node_id::NodeId;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
-released_names!(core_seal);
-
 /// Most handshakes that start in one tick.
 const MAX_HANDSHAKES_PER_TICK: usize = 4;
 /// When two running hosts come to need a session, the one with the higher public key waits this long

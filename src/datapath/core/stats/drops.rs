@@ -3,8 +3,6 @@
 //!
 //! The names are frozen: metrics and JSON carry them. A variant's doc comment is the explanation that users see.
 
-released_names!(core_stats_drops);
-
 /// Declares the reasons together with their names and explanations, so that none can be missing.
 macro_rules! reasons {
     ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal,)+) => {

@@ -4,8 +4,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::core::shard::{PerShard, ShardId};
 
-released_names!(core_stats_encryption);
-
 /// Counters of one encrypted network. Each shard writes its own, and readers get the sums.
 ///
 /// Datagrams are counted just before the kernel gets them, and frames just before a TAP gets them.

@@ -5,8 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::core::shard::{PerShard, ShardId};
 
-released_names!(core_stats_traffic);
-
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrafficVolume {
     /// A GSO super-frame counts as its segments.

@@ -108,8 +108,6 @@ pub use nat::NatState;
 use overlay::OverlayState;
 pub use refusals::RefusedPacket;
 
-released_names!(core_switch);
-
 /// The forwarding state of one shard.
 pub struct Switch {
     inside: OverlayState,

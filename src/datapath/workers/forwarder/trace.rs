@@ -1,4 +1,4 @@
-//! `trace!` events for each verdict of the switch. `RUST_LOG=vxmesh::dataplane=trace` turns them on.
+//! `trace!` events for each verdict of the switch. `RUST_LOG=vxmesh_datapath::workers=trace` turns them on.
 
 use std::fmt::Debug;
 

@@ -35,8 +35,6 @@ use crate::engine::steps::wait_for;
 use crate::host::config::{DEFAULT_DOCKER, docker_socket};
 use crate::host::os::socket_file;
 
-released_names!(engine_docker_install);
-
 /// Swarm's own VXLAN and gossip ports.
 const SWARM_PORTS: [u16; 2] = [4789, 7946];
 /// How long Swarm may take to notice a plug-in.

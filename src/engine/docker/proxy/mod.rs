@@ -49,8 +49,6 @@ use super::context::router::{DaemonPresence, Routing, accept_clients};
 pub use super::ids::SWARM_DRIVER;
 use crate::host::process::context_process::{ContextLine, ContextSetup, path_of};
 
-released_names!(engine_docker_proxy);
-
 /// The calls that the proxy works on at once. Each takes two file descriptors. Others wait in the context process.
 const MAX_PROXY_CALLS: usize = 500;
 

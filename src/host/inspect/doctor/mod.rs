@@ -27,8 +27,6 @@ use vxmesh_datapath::wire::vxlan;
 
 use crate::host::net::netlink::Netlink;
 
-released_names!(host_doctor);
-
 const OWN_NETNS_PATH: &str = "/proc/self/ns/net";
 const TUN_PATH: &str = "/dev/net/tun";
 const IP_VS_PROC_PATH: &str = "/proc/net/ip_vs";

@@ -8,8 +8,6 @@ use vxmesh_controlplane::tables::{ListenSocket, Protocol};
 
 use crate::host::process::bindings;
 
-released_names!(host_doctor_ports);
-
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// A port that the daemon needs.

@@ -13,8 +13,6 @@ use zeroize::Zeroizing;
 
 pub use self::aead::Aead;
 
-released_names!(core_seal_cipher);
-
 /// Long enough for the libraries' widest vector loops, and no multiple of a block.
 const SELF_TEST_TEXT_LEN: usize = 1453;
 
