@@ -7,6 +7,9 @@ use std::fmt;
 pub struct Release(u32, u32);
 
 impl Release {
+    /// The oldest release that forms a cluster with this one, and that a host can go back to. Each release moves it to
+    /// its predecessor, and deletes the code that only earlier programs need.
+    pub const OLDEST_SUPPORTED: Release = Release(0, 10);
     /// The first release.
     pub const FIRST: Release = Release(0, 1);
     /// The first release whose nodes keep and pass on extensions.
