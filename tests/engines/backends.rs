@@ -356,43 +356,4 @@ mod long {
         host.run("docker exec secret get 127.0.0.1 | grep .; ! docker exec shop-app-1 get secret | grep .");
         eventually(host, "vxmesh status --check");
     }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn labels_work_beside_a_host_with_0_7_and_become_active_when_it_is_upgraded() {
-        need!(engines::can_run());
-        let released = support::released_program("0.7");
-        need!(released.clone().map(drop));
-        let underlay = Underlay::new();
-        let (new, old) = (&Host::start(&underlay, 1), &Host::start(&underlay, 2));
-        old.run(&format!("ln -s {} /run/bin/vxmesh", released.unwrap().display()));
-        old.start_vxmesh();
-        new.start_vxmesh();
-        // A cluster of 0.8 would not admit 0.7.
-        new.run(&format!("vxmesh cluster join --token {} {}", old.run("vxmesh cluster token --quiet"), old.address()));
-        new.run("vxmesh network create shop");
-        eventually(new, "docker network inspect shop");
-
-        // 0.7 would refuse the update if the container had kept its alias.
-        new.run(&format!("{RUN} --name one --network-alias web busybox web"));
-        eventually(old, "docker run --rm --network shop busybox get web | grep .");
-        new.run(CREATE_SERVICE);
-        wait_published(&underlay, old);
-        old.run("vxmesh service update web --weight one=2");
-        old.run("docker run --rm --network shop busybox get web | grep .");
-
-        old.run(&format!("{RUN} --name two busybox web"));
-        old.wait_problem("label_of_podman", &["two"]);
-        old.stop_vxmesh();
-        old.run("rm /run/bin/vxmesh");
-        old.start_vxmesh();
-        wait_backends(old, "one 2 ready\ntwo 1 ready");
-        old.run("vxmesh service update web --publish-add 8080:80/udp");
-        old.wait_problem("backend_replies_bypass", &["two", "Docker's bridge"]);
-
-        old.run("docker restart two");
-        new.run("docker stop one");
-        wait_published(&underlay, new);
-        eventually(old, "vxmesh status --check");
-    }
 }

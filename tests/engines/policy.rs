@@ -210,10 +210,10 @@ mod long {
         labels_that_podman_passes_to_no_plugin(&host);
     }
 
-    /// Starts with 0.5, and changes between that and today's program. `run` makes the networks `web` and `other`, and
-    /// starts the container `job` on the first. Its rule comes from no label, so only vxmesh can remember it.
+    /// Changes between the last release and today's program. `run` makes the networks `web` and `other`, and starts
+    /// the container `job` on the first. Its rule comes from no label, so only vxmesh can remember it.
     fn stays_closed_between_versions(host: &Host, engine: &str, daemon_option: &str, run: &str) {
-        let released = match support::released_program("0.5") {
+        let released = match support::released_program() {
             Ok(program) => program,
             Err(why) => return support::skip(&why),
         };

@@ -9,7 +9,6 @@ use std::process::Command;
 
 use support::need;
 use support::systemd::Machine;
-use vxmesh_datapath::core::release::Release;
 
 support::ignore_without_root!();
 
@@ -58,12 +57,13 @@ fn packages() -> &'static str {
     out
 }
 
-/// Makes the Debian package of a release. Returns its path, or why it cannot be made here.
-fn released(version: &str) -> Result<String, String> {
+/// Makes the Debian package of the last release. Returns its path, or why it cannot be made here.
+fn released() -> Result<String, String> {
+    let version = support::LAST_RELEASE.to_string();
     let out = format!("{}/released-{version}", env!("CARGO_TARGET_TMPDIR"));
     fs::create_dir_all(&out).unwrap();
     let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/packages/released"));
-    let made = make.args([version, &out]).env("DPKG_DEB_COMPRESSOR_TYPE", "none").output().unwrap();
+    let made = make.args([&version, &out]).env("DPKG_DEB_COMPRESSOR_TYPE", "none").output().unwrap();
     let printed = String::from_utf8_lossy(&made.stderr);
     match made.status.code() {
         Some(0) => Ok(format!("{out}/vxmesh_*.deb")),
@@ -106,47 +106,38 @@ fn upgrade(machine: &mut Machine, from: &str, to: &str) {
     if unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, 0usize, 0usize, 1usize) } > 0 {
         machine.run("vxmesh status --all | grep -E 'Landlock +on'");
     }
-    // Only the edge process of 0.1 cannot hand its connections over.
-    let has_only_old_edge = "vxmesh status | grep -A1 ^1.problem | grep running.vxmesh.0.1";
-    machine.run(&format!("eventually sh -c '{has_only_old_edge} || vxmesh status --check'"));
+    machine.run("eventually vxmesh status --check");
+}
+
+/// Prepares apt, and returns the manual's command for an upgrade to today's package.
+fn apt_upgrade_command(machine: &mut Machine) -> String {
+    // apt would spend its time on the lists of packages, and on the index of manual pages.
+    machine.run("rm -rf /var/lib/apt/lists/* /var/lib/man-db/auto-update");
+    manuals_command("apt install ./", &format!("{}/vxmesh_*.deb", packages()))
 }
 
 #[test]
-fn the_package_of_0_9_is_upgraded_and_downgraded_under_connections() {
-    upgrade_released("0.9");
-}
-
-fn upgrade_released(version: &str) {
+fn the_released_package_is_upgraded_and_downgraded_under_connections() {
     need!(support::root());
     need!(support::tool("dpkg-deb"));
-    let released = match released(version) {
+    let released = match released() {
         Ok(package) => package,
         Err(why) => return support::skip(&why),
     };
     let Some(mut machine) = machine() else { return };
-    // The state of the earlier ones gets records that they cannot read.
-    let goes_back = Release::of(version) >= Release::of("0.3");
-    let released_user = if Release::of(version) >= Release::of("0.4") { "vxmesh" } else { "root" };
-    // apt would spend its time on the lists of packages, and on the index of manual pages.
-    machine.run("rm -rf /var/lib/apt/lists/* /var/lib/man-db/auto-update");
-    let to_today = manuals_command("apt install ./", &format!("{}/vxmesh_*.deb", packages()));
+
+    let to_today = apt_upgrade_command(&mut machine);
     upgrade(&mut machine, &install(&released), &to_today);
     let version = machine.run("vxmesh --version; vxmesh node inspect host-a --format json");
     assert_eq!(version.matches(env!("CARGO_PKG_VERSION")).count(), 2, "{version}");
     machine.run("ip netns add later; vxmesh attach blue --netns later");
-    if goes_back {
-        machine.run(&manuals_command("--allow-downgrades", &released));
-        machine.run("grep ^name /etc/vxmesh/vxmesh.toml");
-        machine.run(&format!("daemon-runs-as {released_user}; say inside downgraded; say outwards downgraded"));
-        machine.run("vxmesh detach later; eventually vxmesh status --check; systemctl restart vxmesh");
-        machine.run("say inside restarted; say outwards restarted");
-    }
-    machine.run("missed-nothing inside; missed-nothing outwards");
 
-    // A file that nobody has edited stays too, until the package is purged.
-    let purge = "dpkg --no-triggers --purge vxmesh; test ! -e /etc/vxmesh";
-    machine.run(&format!("{purge}; {}; cp /etc/vxmesh/vxmesh.toml /run/unedited", install(&released)));
-    machine.run(&format!("{to_today}; cmp /etc/vxmesh/vxmesh.toml /run/unedited; {purge}"));
+    machine.run(&manuals_command("--allow-downgrades", &released));
+    machine.run("grep ^name /etc/vxmesh/vxmesh.toml");
+    machine.run("daemon-runs-as vxmesh; say inside downgraded; say outwards downgraded");
+    machine.run("vxmesh detach later; eventually vxmesh status --check; systemctl restart vxmesh");
+    machine.run("say inside restarted; say outwards restarted");
+    machine.run("missed-nothing inside; missed-nothing outwards");
 }
 
 #[test]
@@ -249,6 +240,16 @@ mod long {
 
     const READER: &str = include_str!("reader.sh");
 
+    /// Stands in for the packages up to 0.7, which have `vxmesh.toml` as a conffile.
+    const MAKE_CONFFILE_PACKAGE: &str = r#"
+mkdir -p /run/conffile/{DEBIAN,etc/vxmesh}
+echo '# An example.' >/run/conffile/etc/vxmesh/vxmesh.toml
+echo /etc/vxmesh/vxmesh.toml >/run/conffile/DEBIAN/conffiles
+printf '%s\n' 'Package: vxmesh' 'Version: 0.7.0' "Architecture: $(dpkg --print-architecture)" \
+    'Maintainer: vxmesh maintainers' 'Description: only its conffile' >/run/conffile/DEBIAN/control
+dpkg-deb --build /run/conffile /run/conffile.deb
+"#;
+
     #[test]
     #[ignore = "tests/long runs it"]
     fn the_unit_serves_dockers_api_to_traefik_as_its_user() {
@@ -261,49 +262,17 @@ mod long {
 
     #[test]
     #[ignore = "tests/long runs it"]
-    fn the_package_of_0_1_is_upgraded_under_connections() {
-        upgrade_released("0.1");
-    }
+    fn a_configuration_that_was_a_conffile_stays_until_the_package_is_purged() {
+        let Some(mut machine) = machine() else { return };
+        machine.run(MAKE_CONFFILE_PACKAGE);
+        let to_today = apt_upgrade_command(&mut machine);
 
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn the_package_of_0_2_is_upgraded_under_connections() {
-        upgrade_released("0.2");
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn the_package_of_0_3_is_upgraded_and_downgraded_under_connections() {
-        upgrade_released("0.3");
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn the_package_of_0_4_is_upgraded_and_downgraded_under_connections() {
-        upgrade_released("0.4");
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn the_package_of_0_5_is_upgraded_and_downgraded_under_connections() {
-        upgrade_released("0.5");
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn the_package_of_0_6_is_upgraded_and_downgraded_under_connections() {
-        upgrade_released("0.6");
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn the_package_of_0_7_is_upgraded_and_downgraded_under_connections() {
-        upgrade_released("0.7");
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn the_package_of_0_8_is_upgraded_and_downgraded_under_connections() {
-        upgrade_released("0.8");
+        // dpkg treats an edited conffile differently from one that nobody has touched.
+        for edit in ["echo 'name = \"host-a\"' >>/etc/vxmesh/vxmesh.toml", "true"] {
+            machine.run(&format!("{}; {edit}; cp /etc/vxmesh/vxmesh.toml /run/before", install("/run/conffile.deb")));
+            machine.run(&to_today);
+            machine.run("cmp /etc/vxmesh/vxmesh.toml /run/before; eventually vxmesh status");
+            machine.run("dpkg --no-triggers --purge vxmesh; test ! -e /etc/vxmesh");
+        }
     }
 }

@@ -1,11 +1,11 @@
 //! Runs one scenario with the last release and with this build, and compares what the hosts pay.
 //!
-//! `tests/long costs` runs it. `VXMESH_COMPARE="0.5 0.6"` compares two releases instead.
+//! `tests/long costs` runs it.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -15,12 +15,11 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use crate::RELEASED;
 use support::cluster::{container, wait_agreement};
 use support::host::{Host, binary};
 use support::lab::UNDERLAY;
 use support::restart_lab::{RestartLab, assert_no_failure};
-use support::{wait_until, wait_until_no_backoff};
+use support::{LAST_RELEASE, wait_until, wait_until_no_backoff};
 
 const CONTAINERS: usize = 100;
 /// Hosts measure their new paths, and containers solicit routers, for some time before a cluster is idle.
@@ -211,44 +210,26 @@ fn run_scenario(program: &Path) -> Vec<Cost> {
     costs
 }
 
-/// A version, and its optimized program.
-struct Side {
-    name: String,
-    program: PathBuf,
-}
-
-/// Returns the earlier and the later side, or why one of them cannot be built.
-fn sides() -> Result<[Side; 2], String> {
-    let release = |version: &str| -> Result<Side, String> {
-        Ok(Side { name: version.to_owned(), program: support::optimized_released_program(version)? })
-    };
-
-    if let Ok(versions) = std::env::var("VXMESH_COMPARE") {
-        let (old, new) = versions.split_once(' ').expect("VXMESH_COMPARE must name two releases, as in \"0.5 0.6\"");
-        return Ok([release(old)?, release(new)?]);
-    }
-    if cfg!(debug_assertions) {
-        return Err("it measures the release build: run `tests/long costs`".to_owned());
-    }
-    Ok([release(RELEASED.last().unwrap())?, Side { name: "this build".to_owned(), program: binary().into() }])
-}
-
 mod long {
     use super::*;
 
     #[test]
     #[ignore = "tests/long runs it"]
     fn no_count_has_grown_by_more_than_a_fifth() {
-        let [old, new] = match sides() {
-            Ok(sides) => sides,
+        if cfg!(debug_assertions) {
+            return support::skip("it measures the release build: run `tests/long costs`");
+        }
+        let released = match support::optimized_released_program() {
+            Ok(program) => program,
             Err(why) => return support::skip(&why),
         };
 
-        let old_costs = run_scenario(&old.program);
-        let new_costs = run_scenario(&new.program);
+        let old_costs = run_scenario(&released);
+        let new_costs = run_scenario(binary().as_ref());
 
         let mut grown = Vec::new();
-        println!("{:<46}{:>12}{:>12}{:>8}", format!("3 hosts, {CONTAINERS} containers"), old.name, new.name, "ratio");
+        let title = format!("3 hosts, {CONTAINERS} containers");
+        println!("{title:<46}{:>12}{:>12}{:>8}", LAST_RELEASE.to_string(), "this build", "ratio");
         for (old, new) in old_costs.iter().zip(&new_costs) {
             let ratio = if old.value > 0.0 { format!("{:.2}", new.value / old.value) } else { "-".to_owned() };
             println!("{:<46}{:>12.0}{:>12.0}{ratio:>8}", old.name, old.value, new.value);
@@ -256,6 +237,6 @@ mod long {
                 grown.push(&old.name);
             }
         }
-        assert!(grown.is_empty(), "grown by more than a fifth from {} to {}: {grown:?}", old.name, new.name);
+        assert!(grown.is_empty(), "grown by more than a fifth since {LAST_RELEASE}: {grown:?}");
     }
 }

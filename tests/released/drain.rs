@@ -1,4 +1,4 @@
-//! Drains beside a host of a release. Before 0.8, it does not report direct clients.
+//! Drains beside a host of the last release.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
@@ -6,22 +6,18 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use vxmesh::api::Service;
 
-use crate::{for_releases, host_of, released};
+use crate::{host_of, released};
 use support::cluster::{container, wait_backends};
 use support::fabric::Fabric;
 use support::lab::{wait_members, wait_network};
 use support::pages::{Call, Page};
 use support::{root, wait_until};
 
-for_releases!(
-    direct_clients_on_an_older_host_are_drained:
-    with_0_6 = "0.6", with_0_7 = "0.7", with_0_8 = "0.8"; with_0_9 = "0.9"
-);
-
-fn direct_clients_on_an_older_host_are_drained(version: &str) {
+#[test]
+fn direct_clients_on_a_released_host_are_drained() {
     need!(root());
     let fabric = Fabric::new();
-    let old = host_of(&released!(version), &fabric, 1);
+    let old = host_of(&released!(), &fabric, 1);
     let new = fabric.host(2);
     new.join(&old);
     wait_members(&[&old, &new]);

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nix::unistd::Pid;
 
-use crate::{for_each_release, host_of, released};
+use crate::{host_of, released};
 use support::fabric::Fabric;
 use support::host::{Host, binary};
 use support::netns::Netns;
@@ -84,9 +84,10 @@ fn talk((client, server): &mut Pair) {
     }
 }
 
-fn an_idle_edge_process_is_renewed_at_once_and_serves_the_earlier_daemon_too(version: &str) {
+#[test]
+fn an_idle_edge_process_is_renewed_at_once_and_serves_the_earlier_daemon_too() {
     need!(root());
-    let released = released!(version);
+    let released = released!();
     let mut lab = HostWithPublishedPorts::new(&released);
     talk(&mut lab.connect(9000));
     lab.upgrade(binary().as_ref());
@@ -97,64 +98,16 @@ fn an_idle_edge_process_is_renewed_at_once_and_serves_the_earlier_daemon_too(ver
     lab.upgrade(&released);
     pairs.iter_mut().for_each(talk);
     [80, 9000].map(|port| lab.connect(port)).iter_mut().for_each(talk);
-    // From 0.2 on, a daemon replaces an edge process of any other program.
-    let foreign = usize::from(version == "0.1");
-    wait_until("the edge process is as the release leaves it", || {
-        lab.others(released.to_str().unwrap()).len() == foreign
-    });
+    wait_until("the edge process is the release's", || lab.others(released.to_str().unwrap()).is_empty());
 }
-
-for_each_release!(an_idle_edge_process_is_renewed_at_once_and_serves_the_earlier_daemon_too,);
 
 mod long {
     use super::*;
 
     #[test]
     #[ignore = "tests/long runs it"]
-    fn connections_outlive_the_upgrade_and_then_the_edge_process_is_renewed() {
-        need!(root());
-        let mut lab = HostWithPublishedPorts::new(&released!("0.1"));
-        let mut pairs = vec![lab.connect(80), lab.connect(9000)];
-        pairs.iter_mut().for_each(talk);
-        lab.upgrade(binary().as_ref());
-        pairs.iter_mut().for_each(talk);
-        let [old] = lab.others(binary())[..] else { panic!("{:?}", lab.others(binary())) };
-
-        // The process of before serves new connections and ports too.
-        lab.host.ok("service update web --publish-add 9001:9001");
-        pairs.extend([lab.connect(80), lab.connect(9001)]);
-        pairs.iter_mut().for_each(talk);
-        wait_until("status names the connections", || {
-            let problem = lab.problem().unwrap_or_default();
-            problem.contains("vxmesh 0.1") && problem.contains("its 4 external connections")
-        });
-        assert!(lab.problem().unwrap().contains(&format!("\"kill {old}\"")), "{:?}", lab.problem());
-
-        drop(pairs);
-        wait_until("the edge process is renewed", || lab.others(binary()).is_empty());
-        wait_until("status is content", || lab.problem().is_none());
-        [80, 9000, 9001].map(|port| lab.connect(port)).iter_mut().for_each(talk);
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn status_says_that_an_edge_process_of_0_1_ignores_udp_gso_off() {
-        need!(root());
-        let mut lab = HostWithPublishedPorts::new(&released!("0.1"));
-        let mut pair = lab.connect(80);
-        lab.host.arguments.push("--udp-gso=off".to_owned());
-        lab.upgrade(binary().as_ref());
-        talk(&mut pair);
-        wait_until("status names the setting", || {
-            let words = "may still use UDP_SEGMENT (disabled by --udp-gso off)";
-            lab.problem().is_some_and(|problem| problem.contains(words))
-        });
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn an_edge_process_of_0_2_hands_its_connections_over() {
-        let released = released!("0.2");
+    fn a_released_edge_process_hands_its_connections_over() {
+        let released = released!();
         let mut lab = HostWithPublishedPorts::new(&released);
         let mut pairs = [80, 9000].map(|port| lab.connect(port));
         pairs.iter_mut().for_each(talk);
@@ -166,9 +119,9 @@ mod long {
 
     #[test]
     #[ignore = "tests/long runs it"]
-    fn udp_flows_outlive_the_upgrade_from_0_2_and_the_way_back() {
+    fn udp_flows_outlive_the_upgrade_and_the_way_back() {
         need!(root());
-        let released = released!("0.2");
+        let released = released!();
         let mut lab = HostWithPublishedPorts::new(&released);
         lab.host.ok("service update web --publish-add 5060:5060/udp");
         let bind = |ns: &Netns, port: u16| {

@@ -14,7 +14,6 @@
 //! | [`states`] | today's daemons start on recorded states |
 //! | [`docker_state`] | the same for a host that serves Docker |
 //! | [`mixed`] | hosts of all versions in one cluster |
-//! | [`rules`] | rules that a release cannot read |
 //! | [`drain`] | direct clients of a backend that drains, on a host of the release |
 //! | [`nat`] | hosts behind NAT beside a host of the release |
 //! | [`verbs`] | each version's command line at the other's daemon |
@@ -41,7 +40,6 @@ mod mixed;
 mod nat;
 mod new_types;
 mod plugins;
-mod rules;
 mod states;
 mod tables;
 mod upgrade;
@@ -74,48 +72,13 @@ fn host_of(program: &Path, fabric: &Fabric, number: u8) -> Host {
     Host::start_program(program, fabric.plug(number), Fabric::vtep(number), &[], None)
 }
 
-/// Returns the program of a release, or skips the test.
+/// Returns the program of the last release, or skips the test.
 macro_rules! released {
-    ($version:expr) => {
-        match support::released_program($version) {
+    () => {
+        match support::released_program() {
             Ok(program) => program,
             Err(why) => return support::skip(&why),
         }
     };
 }
 use released;
-
-/// Makes a test for each release of functions that take the release's version.
-macro_rules! for_each_release {
-    ($($test:ident),+ $(,)?) => {
-        // A new release needs a test below.
-        const _: () = assert!($crate::RELEASED.len() == 9);
-        $($crate::for_releases!(
-            $test: with_0_1 = "0.1", with_0_2 = "0.2", with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5",
-            with_0_6 = "0.6", with_0_7 = "0.7", with_0_8 = "0.8"; with_0_9 = "0.9"
-        );)+
-    };
-}
-use for_each_release;
-
-/// As [`for_each_release`], for a function that holds for some releases only. The gate tests the last release, which
-/// stands after a semicolon, since each release must be built.
-macro_rules! for_releases {
-    ($test:ident: $($name:ident = $version:literal),+ $(; $last_name:ident = $last_version:literal)?) => {
-        mod $test {
-            $(#[test]
-            fn $last_name() {
-                super::$test($last_version);
-            })?
-
-            mod long {$(
-                #[test]
-                #[ignore = "tests/long runs it"]
-                fn $name() {
-                    super::super::$test($version);
-                }
-            )+}
-        }
-    };
-}
-use for_releases;

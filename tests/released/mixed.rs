@@ -1,27 +1,24 @@
-//! Two hosts of releases and two of today's version in one cluster.
+//! Two hosts of the last release and two of today's version in one cluster.
 
 use std::path::Path;
-use std::process::Stdio;
 
 use serde_json::Value;
 use vxmesh::api::Service;
-use vxmesh_datapath::core::release::Release;
 
 use crate::tables::compare;
-use crate::{RELEASED, for_each_release, host_of, released};
+use crate::{host_of, released};
 use support::cluster::{all_ping, container, wait_agreement, wait_backends, wait_down};
 use support::dns::wait_name;
 use support::fabric::Fabric;
 use support::host::{Host, binary};
 use support::lab::{wait_members, wait_network};
-use support::netns::command;
 use support::pages::{Call, Page, calls};
 use support::{CONVERGENCE_WAIT, holds_within, tool, wait_until};
 
 /// Fields that differ between hosts.
 const OWN: &[&str] = &["Containers", "data", "holder", "path_mtu", "seal", "this"];
 
-/// Host 0 runs the cluster's oldest release, host 2 the newest release, and 1 and 3 today's version.
+/// Hosts 0 and 2 run the last release, and 1 and 3 today's version.
 struct Mixed {
     hosts: Vec<Host>,
     fabric: Fabric,
@@ -29,9 +26,9 @@ struct Mixed {
 
 impl Mixed {
     /// An old host admits a new host, and the other way round.
-    fn new(oldest: &Path, newest: &Path) -> Mixed {
+    fn new(released: &Path) -> Mixed {
         let fabric = Fabric::new();
-        let programs = [oldest, binary().as_ref(), newest, binary().as_ref()];
+        let programs = [released, binary().as_ref(), released, binary().as_ref()];
         let hosts = (1..).zip(programs).map(|(number, program)| host_of(program, &fabric, number));
         let hosts: Vec<Host> = hosts.collect();
         for (newcomer, member) in [(1, 0), (2, 1), (3, 2)] {
@@ -55,9 +52,6 @@ impl Mixed {
             let mut rows: Vec<Value> = serde_json::from_str(&text).unwrap();
             // Each host lists itself first.
             rows.sort_by_key(|row| row["name"].to_string());
-            for warning in rows.iter_mut().filter_map(|row| row.get_mut("warnings")?.as_array_mut()).flatten() {
-                *warning = Value::String(in_todays_words(warning.as_str().unwrap()));
-            }
             rows.into()
         };
         let mut differences = Vec::new();
@@ -77,36 +71,22 @@ impl Mixed {
     }
 }
 
-/// Translates the warnings that releases up to 0.6 have for a service without a usable backend.
-fn in_todays_words(warning: &str) -> String {
-    match warning.strip_circumfix("no endpoint of ", " takes traffic") {
-        Some(service) => format!("{service} has no ready backend"),
-        None => warning.replace("no endpoint within reach: attach some", "no reachable backend: attach one"),
-    }
-}
-
 fn shown(host: &Host, service: &str) -> Option<Service> {
     let answer = host.api("GET", &format!("/v1/services/{service}"), &Value::Null);
     serde_json::from_value(answer.body).ok()
 }
 
-fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
-    let (oldest, newest) = (released!(version), released!(RELEASED[RELEASED.len() - 1]));
+#[test]
+fn hosts_of_both_versions_are_one_cluster() {
+    let released = released!();
     need!(tool("dig"));
-    let mut mixed = Mixed::new(&oldest, &newest);
+    let mut mixed = Mixed::new(&released);
     let outside = mixed.fabric.plug(99);
 
     // Each version creates a network, and each attaches to the other's.
     mixed.hosts[0].ok("network create red --subnet 10.1.0.0/24 --label by=released");
     mixed.hosts[1].ok("network create blue --subnet 10.2.0.0/24 --subnet fd02::/64 --opt encrypted");
     ["red", "blue"].iter().for_each(|name| wait_network(name, &mixed.all()));
-    // Hosts before 0.3 would not obey rules.
-    if Release::of(version) < Release::of("0.3") {
-        for line in ["policy deny red private", "network create green --allow pypi.org"] {
-            let told = mixed.hosts[1].try_line(line);
-            assert!(!told.ok() && told.err.contains(mixed.hosts[0].ns.name()), "{told:?}");
-        }
-    }
     for network in ["red", "blue"] {
         let boxes: Vec<_> = mixed.hosts.iter().map(|host| container(host, network, "")).collect();
         mixed.wait_same_tables();
@@ -168,66 +148,5 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
         remover.ok(&format!("node rm {name}"));
         wait_members(&mixed.all());
         mixed.wait_same_tables();
-    }
-}
-
-for_each_release!(hosts_of_a_release_and_all_later_versions_are_one_cluster,);
-
-mod long {
-    use super::*;
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
-        let mixed = Mixed::new(&released!("0.1"), &released!("0.2"));
-        let (old, new) = (&mixed.hosts[0], &mixed.hosts[1]);
-        old.ok("network create red --subnet 10.1.0.0/24");
-        wait_network("red", &mixed.all());
-        let (client, server) = (container(old, "red", ""), container(new, "red", ""));
-        client.ns.ping(server.ip);
-        wait_until("the server's host tells of the old host's client", || {
-            mixed.hosts[3].ok(&format!("flows --from {}", client.name())).contains(server.name())
-        });
-        let why = format!("host {} runs vxmesh 0.1, which does not support traffic monitoring", old.ns.name());
-        let top = new.try_line("top");
-        assert!(top.ok() && top.out.contains(server.name()) && top.err.contains(&why), "{top:?}");
-        for line in [format!("capture {}", client.name()), format!("explain {} db:1", client.name())] {
-            let refused = new.try_line(&line);
-            assert!(!refused.ok() && refused.err.contains(&why), "{refused:?}");
-        }
-        // What the hosts of 0.1 and 0.2 cannot tell is not ok.
-        let middle = container(&mixed.hosts[2], "red", "");
-        let ways = [(&server, &client, "interface"), (&server, &middle, "interface"), (&middle, &server, "source")];
-        for (from, to, step) in ways {
-            let is_untried =
-                |row: &str| row.starts_with(step) && row.contains("untried") && row.contains("runs vxmesh");
-            let line = format!("explain {} {}", from.name(), to.ip);
-            wait_until(&line, || new.try_line(&line).out.lines().any(is_untried));
-        }
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn hosts_of_0_2_are_filtered_by_what_they_do_not_know_and_read_what_later_hosts_report() {
-        let (released, fabric) = (released!("0.2"), Fabric::new());
-        let (old, new) = (&host_of(&released, &fabric, 1), &host_of(binary().as_ref(), &fabric, 2));
-        new.join(old);
-        wait_members(&[old, new]);
-        old.ok("network create red --subnet 10.1.0.0/24");
-        wait_network("red", &[old, new]);
-        let (a, b) = (container(old, "red", "--alias first"), container(new, "red", ""));
-        a.ns.ping(b.ip);
-        b.ns.ping(a.ip);
-        let has = |host: &Host, filter: &str| host.ok(&format!("flows {filter}")).lines().count() > 1;
-        wait_until("the alias finds the old host's flow", || has(new, "--from first --to 10.1.0.0/24 --protocol icmp"));
-        assert!(!has(new, "--from first --protocol tcp"));
-        wait_until("the old host reads the new one's flow", || has(old, &format!("--from {}", b.name())));
-        assert!(old.ok("top").contains(b.name()) && new.ok("top").contains(a.name()));
-        assert!(new.try_line("flows --dns").err.contains("upgrade it"));
-        let mut ping =
-            a.ns.enter(|| command(&format!("ping -q -i 0.05 -w 60 {}", b.ip)).stdout(Stdio::null()).spawn().unwrap());
-        let captured = new.try_line(&format!("capture {} --protocol icmp -s 40 -c 1 --format json", a.name()));
-        ping.kill().and_then(|()| ping.wait()).unwrap();
-        assert_eq!(serde_json::from_str::<Value>(&captured.out).unwrap()["length"], 98, "{captured:?}");
     }
 }

@@ -8,11 +8,11 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use vxmesh::client::Client;
 
-use crate::{for_each_release, host_of, released};
+use crate::{host_of, released};
 use support::fabric::Fabric;
 use support::host::{Host, binary};
 use support::netns::Netns;
-use support::root;
+use support::{LAST_RELEASE, root};
 
 /// Calls a plug-in, and returns its answer.
 pub(crate) fn call(link: &str, arguments: &[&str], variables: &[(&str, &str)], request: &Value) -> Value {
@@ -36,9 +36,10 @@ fn earlier_host(fabric: &Fabric, program: &std::path::Path) -> Host {
     host
 }
 
-fn cni_adds_and_removes_containers_before_the_daemon_restarts(version: &str) {
+#[test]
+fn cni_adds_and_removes_containers_before_the_daemon_restarts() {
     need!(root());
-    let (released, fabric) = (released!(version), Fabric::new());
+    let (released, fabric) = (released!(), Fabric::new());
     let host = earlier_host(&fabric, &released);
     let pod = Netns::new("pod");
     let netns = pod.path().display().to_string();
@@ -60,9 +61,10 @@ fn cni_adds_and_removes_containers_before_the_daemon_restarts(version: &str) {
     assert!(!pod.has_interface("eth0"));
 }
 
-fn podman_adds_and_removes_containers_before_the_daemon_restarts(version: &str) {
+#[test]
+fn podman_adds_and_removes_containers_before_the_daemon_restarts() {
     need!(root());
-    let (released, fabric) = (released!(version), Fabric::new());
+    let (released, fabric) = (released!(), Fabric::new());
     let host = earlier_host(&fabric, &released);
     let container = Netns::new("c");
     let netns = container.path().display().to_string();
@@ -82,9 +84,10 @@ fn podman_adds_and_removes_containers_before_the_daemon_restarts(version: &str) 
     assert!(!container.has_interface("eth0"));
 }
 
-fn a_request_that_the_daemon_does_not_know_names_both_versions(version: &str) {
+#[test]
+fn a_request_that_the_daemon_does_not_know_names_both_versions() {
     need!(root());
-    let (released, fabric) = (released!(version), Fabric::new());
+    let (released, fabric) = (released!(), Fabric::new());
     let host = earlier_host(&fabric, &released);
     let client = Client::new(host.socket()).unwrap();
     let later = [
@@ -95,7 +98,7 @@ fn a_request_that_the_daemon_does_not_know_names_both_versions(version: &str) {
     for error in later {
         let own = env!("CARGO_PKG_VERSION");
         let expected = format!(
-            "the daemon still runs vxmesh {version}.0, which does not know this request from vxmesh {own}: \
+            "the daemon still runs vxmesh {LAST_RELEASE}.0, which does not know this request from vxmesh {own}: \
              restart the daemon"
         );
         assert_eq!(error.to_string(), expected);
@@ -104,9 +107,3 @@ fn a_request_that_the_daemon_does_not_know_names_both_versions(version: &str) {
     let error = client.get::<Value>("/v1/networks/green").unwrap_err().to_string();
     assert!(error.contains("green") && !error.contains("restart"), "{error}");
 }
-
-for_each_release!(
-    cni_adds_and_removes_containers_before_the_daemon_restarts,
-    podman_adds_and_removes_containers_before_the_daemon_restarts,
-    a_request_that_the_daemon_does_not_know_names_both_versions,
-);

@@ -35,6 +35,7 @@ const ABSENT_HOSTS: [&str; 2] = ["h2", "h3"];
 /// `tests/released/record` leaves them.
 const WITH_OWN_TESTS: [&str; 7] = ["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9"];
 type Records<'a> = TableDefinition<'a, &'static str, &'static [u8]>;
+const ENTRIES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("entries");
 
 /// The unpacked files of a recorded host.
 pub(crate) struct Files {
@@ -152,9 +153,24 @@ pub(crate) fn records(database: &Database, table: &str) -> Vec<(String, Value)> 
     table.iter().unwrap().map(|row| record(row.unwrap())).collect()
 }
 
+fn replace_records(database: &Database, table: &str, records: Vec<(String, Value)>) {
+    let write = database.begin_write().unwrap();
+    write.delete_table(Records::new(table)).unwrap();
+    let mut table = write.open_table(Records::new(table)).unwrap();
+    for (key, record) in records {
+        table.insert(key.as_str(), serde_json::to_vec(&record).unwrap().as_slice()).unwrap();
+    }
+    drop(table);
+    write.commit().unwrap();
+}
+
+fn identity(database: &Database) -> NodeIdentity {
+    let seed = records(database, "node")[0].1["seed"].clone();
+    NodeIdentity::from_seed(&serde_json::from_value(seed).unwrap())
+}
+
 fn entries(database: &Database) -> BTreeMap<EntryKey, SignedEntry> {
-    let entries = TableDefinition::<&[u8], &[u8]>::new("entries");
-    let table = database.begin_read().unwrap().open_table(entries).unwrap();
+    let table = database.begin_read().unwrap().open_table(ENTRIES).unwrap();
     let decoded = table.iter().unwrap().map(|row| {
         let (_, value) = row.unwrap();
         let entry: SignedEntry = postcard::from_bytes(value.value()).unwrap();
@@ -173,9 +189,7 @@ fn no_rule_refuses_a_recorded_entry() {
         let entries = entries(&database);
         assert!(entries.len() > 20, "{version} {host}: only {} entries", entries.len());
 
-        let seed = records(&database, "node")[0].1["seed"].clone();
-        let seed: [u8; 32] = serde_json::from_value(seed).unwrap();
-        let mut replica = Replica::new(NodeIdentity::from_seed(&seed));
+        let mut replica = Replica::new(identity(&database));
         replica.restore(entries.values().cloned());
         for (key, entry) in &entries {
             assert_eq!(replica.entry(key), Some(entry), "{version} {host}: {key:?} is lost");
@@ -200,21 +214,17 @@ impl Containers {
             }
         }
         let containers = Containers(containers);
-        let write = database.begin_write().unwrap();
         for table in ["attachments", "followed", "resolv_confs"] {
-            let old = records(&database, table);
-            write.delete_table(Records::new(table)).unwrap();
-            let mut new = write.open_table(Records::new(table)).unwrap();
-            for (key, mut record) in old {
-                record = serde_json::from_str(&containers.rename(&record.to_string())).unwrap();
+            let mut rows = records(&database, table);
+            for (key, record) in &mut rows {
+                *key = containers.rename(key);
+                *record = serde_json::from_str(&containers.rename(&record.to_string())).unwrap();
                 if table == "attachments" {
-                    containers.plug_in(&mut record, ns, &files.list("endpoint"));
+                    containers.plug_in(record, ns, &files.list("endpoint"));
                 }
-                let bytes = serde_json::to_vec(&record).unwrap();
-                new.insert(containers.rename(&key).as_str(), bytes.as_slice()).unwrap();
             }
+            replace_records(&database, table, rows);
         }
-        write.commit().unwrap();
         containers
     }
 
@@ -656,4 +666,97 @@ fn an_allow_file_of_0_7_ignores_a_refusal_without_opening_its_target() {
 
     assert!(output.ok(), "{output:?}");
     assert_eq!(output.out.trim(), "8000", "{output:?}");
+}
+
+/// States that today's daemon does not write itself. Each test edits the state of a stopped host.
+mod long {
+    use support::cluster::container;
+
+    use super::*;
+
+    /// A state of 0.1 can have such names.
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn names_that_differ_only_in_case_stay_and_are_a_problem() {
+        need!(root());
+        let fabric = Fabric::new();
+        let mut host = fabric.host(1);
+        host.ok("network create red --subnet 10.1.0.0/24");
+        let _containers = ["cap", "other"].map(|name| {
+            let container = Netns::new("box");
+            host.ok(&format!("attach red --netns {} --name {name}", container.name()));
+            container
+        });
+
+        host.terminate();
+        rename_endpoint(&database(&host.data_dir()), "other", "CAP");
+        host.restart();
+
+        wait_named(&host, "endpoint_namesakes", &["network red "]);
+        assert_eq!(host.endpoints().len(), 2);
+    }
+
+    fn rename_endpoint(database: &Database, from: &str, to: &str) {
+        let author = identity(database);
+        let write = database.begin_write().unwrap();
+        let mut table = write.open_table(ENTRIES).unwrap();
+
+        let renamed = table.iter().unwrap().find_map(|row| {
+            let (key, value) = row.unwrap();
+            let mut entry: SignedEntry = postcard::from_bytes(value.value()).unwrap();
+            match &mut entry.body {
+                Some(EntryBody::Endpoint(endpoint)) if endpoint.name == from => endpoint.name = to.to_owned(),
+                _ => return None,
+            }
+            Some((key.value().to_vec(), author.sign_entry(entry.key, entry.version, entry.body)))
+        });
+        let (key, entry) = renamed.unwrap();
+        table.insert(key.as_slice(), postcard::to_vec(&entry).unwrap().as_slice()).unwrap();
+
+        drop(table);
+        write.commit().unwrap();
+    }
+
+    /// Versions up to 0.6 leave the table `served_services` as they find it, so their states may have an outdated one.
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn an_outdated_list_of_served_services_is_corrected() {
+        need!(root());
+        let fabric = Fabric::new();
+        let mut host = fabric.host(1);
+        host.ok("network create red --subnet 10.1.0.0/24");
+        let create_with_backend = |host: &Host, name: &str| {
+            host.ok(&format!("service create {name} --network red"));
+            container(host, "red", &format!("--service {name}"))
+        };
+        for name in ["emptied", "recreated"] {
+            let backend = create_with_backend(&host, name);
+            // A scrape makes the daemon look at its services at once.
+            host.metrics();
+            host.ok(&format!("detach {}", backend.name()));
+        }
+        host.terminate();
+        let outdated = records(&database(&host.data_dir()), "served_services");
+
+        host.restart();
+        host.ok("service rm recreated");
+        host.ok("service create recreated --network red");
+        let lost_in_reboot = create_with_backend(&host, "rebooted");
+        host.kill_9_with_holder();
+        drop(lost_in_reboot);
+        replace_records(&database(&host.data_dir()), "served_services", outdated);
+        host.restart();
+
+        wait_until("the endpoint is released", || host.endpoints().is_empty());
+        let metrics = host.metrics();
+        for (name, down) in [("emptied", 1), ("rebooted", 1), ("recreated", 0)] {
+            assert!(metrics.contains(&format!("service_down{{service=\"{name}\"}} {down}")), "{name}: {metrics}");
+        }
+
+        host.ok("service rm emptied");
+        host.metrics();
+        host.terminate();
+        let rows = records(&database(&host.data_dir()), "served_services");
+        assert_eq!(rows.len(), 1, "removed services leave no rows: {rows:?}");
+    }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::CommandFactory;
 use serde_json::Value;
 
-use crate::{for_each_release, host_of, released};
+use crate::{host_of, released};
 use support::cluster::wait_down;
 use support::fabric::Fabric;
 use support::host::{Host, binary};
@@ -14,9 +14,10 @@ use support::lab::{wait_members, wait_network};
 use support::netns::Netns;
 use support::wait_until;
 
-/// Verbs that ask no daemon, or need a container engine.
+/// Verbs that ask no daemon, need a container engine, or run until they are interrupted.
 const ELSEWHERE: &[&str] = &[
     "bench",
+    "capture",
     "completion",
     "daemon",
     "demo",
@@ -31,11 +32,8 @@ const ELSEWHERE: &[&str] = &[
     "uninstall wireshark",
     "run",
     "tap-socket",
+    "ui",
 ];
-
-/// Verbs that 0.1 lacks, with their arguments.
-const NEWER: &[(&str, &str)] =
-    &[("capture", "web"), ("explain", "web db:5432"), ("flows", ""), ("top", ""), ("ui", "")];
 
 /// A host whose commands come from another version than its daemon, and two more such hosts.
 struct Talk {
@@ -73,15 +71,6 @@ impl Talk {
         serde_json::from_str(&text).unwrap_or_else(|e| panic!("{verb} {rest}: {e}: {text}"))
     }
 
-    /// Runs a command that came after a release, which may therefore refuse it with a message.
-    fn run_newer(&mut self, verb: &str, rest: &str) {
-        self.used.insert(verb.to_owned());
-        let output = self.host.try_line(&format!("{verb} {rest}"));
-        let refusals = ["does not know this request", "unrecognized subcommand"];
-        let refused = refusals.iter().any(|words| output.err.contains(words));
-        assert!(output.ok() || refused, "{verb} {rest}: {}", output.err);
-    }
-
     fn set_up(&mut self) {
         self.run("cluster init", "--default-addr-pool 10.32.0.0/12 --default-addr-pool-mask-length 26");
         for newcomer in [&self.other, &self.lost] {
@@ -104,7 +93,7 @@ impl Talk {
         wait_network("red", &[&self.other]);
         assert_eq!(self.json("network ls", "").as_array().unwrap().len(), 3);
         assert_eq!(self.json("network inspect", "red")[0]["Labels"]["team"], "shop");
-        self.run_newer("network update", "plain --label team=shop");
+        self.run("network update", "plain --label team=shop");
         self.run("vtep add", "plain 10.99.0.77");
         assert_eq!(self.json("vtep ls", "plain")[0], "10.99.0.77");
         self.run("vtep rm", "plain 10.99.0.77");
@@ -149,16 +138,16 @@ impl Talk {
         let one = &self.json("endpoint inspect", "one")[0];
         assert_eq!((&one["service"]["weight"], &one["mac"]), (&5.into(), &"02:42:00:00:00:01".into()));
         let second_network = format!("inner {}", boxes[0].name());
-        self.run_newer("network connect", &second_network);
-        self.run_newer("network disconnect", &second_network);
-        self.run_newer("service ps", "shop");
-        self.run_newer("policy allow", "one any");
-        self.run_newer("policy deny", "one any:25");
-        self.run_newer("policy ls", "");
-        self.run_newer("policy check", "one two:80");
-        self.run_newer("policy suggest", "one");
-        self.run_newer("policy presets", "");
-        self.run_newer("policy rm", "one --all");
+        self.run("network connect", &second_network);
+        self.run("network disconnect", &second_network);
+        self.run("service ps", "shop");
+        self.run("policy allow", "one any");
+        self.run("policy deny", "one any:25");
+        self.run("policy ls", "");
+        self.run("policy check", "one two:80");
+        self.run("policy suggest", "one");
+        self.run("policy presets", "");
+        self.run("policy rm", "one --all");
         assert_eq!(self.json("endpoint ls", "").as_array().unwrap().len(), 3);
         boxes
     }
@@ -170,16 +159,19 @@ impl Talk {
         assert_eq!(self.json("cluster inspect", "")["nodes"].as_array().unwrap().len(), 3);
         assert_eq!(self.json("status", "")["networks"], 3);
         self.run("status", "--all");
-        self.run_newer("version", "");
-        self.run_newer("cluster invite", &self.other.vtep.to_string());
-        self.run_newer("export", "");
+        self.run("version", "");
+        self.run("cluster invite", &self.other.vtep.to_string());
+        self.run("export", "");
         let manifest = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&manifest, "[networks.plain]").unwrap();
-        self.run_newer("apply", &format!("-f {}", manifest.path().display()));
-        self.run_newer("report", "--output /dev/null");
-        self.run_newer("node drain", "--drain 0");
-        self.run_newer("node update", "--availability active");
+        self.run("apply", &format!("-f {}", manifest.path().display()));
+        self.run("report", "--output /dev/null");
+        self.run("node drain", "--drain 0");
+        self.run("node update", "--availability active");
         assert!(self.run("events", "").contains("two"), "an event of the other host");
+        self.run("flows", "");
+        self.run("top", "");
+        self.run("explain", "one two");
         self.run("ping", &other);
         self.run("ping", "two");
         self.run("network verify", "red");
@@ -233,40 +225,19 @@ fn every_verb_works(command_line: &Path, daemon: &Path) {
     talk.members();
     let mut all = BTreeSet::new();
     verbs(&vxmesh::cli::Cli::command(), "", &mut all);
-    talk.used.extend(NEWER.iter().map(|(verb, _)| (*verb).to_owned()));
     let unused = all.iter().filter(|verb| !talk.used.contains(*verb));
     let unused: Vec<_> = unused.filter(|verb| !ELSEWHERE.contains(&verb.as_str())).collect();
     assert!(unused.is_empty(), "use these here, too: {unused:?}");
 }
 
-fn a_released_command_line_works_at_a_daemon_of_today(version: &str) {
-    let released = released!(version);
+#[test]
+fn a_released_command_line_works_at_a_daemon_of_today() {
+    let released = released!();
     every_verb_works(&released, binary().as_ref());
 }
 
-fn todays_command_line_works_at_a_released_daemon(version: &str) {
-    let released = released!(version);
+#[test]
+fn todays_command_line_works_at_a_released_daemon() {
+    let released = released!();
     every_verb_works(binary().as_ref(), &released);
-}
-
-for_each_release!(a_released_command_line_works_at_a_daemon_of_today, todays_command_line_works_at_a_released_daemon,);
-
-mod long {
-    use super::*;
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn newer_verbs_say_that_a_released_daemon_must_be_restarted() {
-        let released = released!("0.1");
-        let fabric = Fabric::new();
-        let mut host = host_of(&released, &fabric, 1);
-        host.ok("network create red --internal");
-        let web = Netns::new("web");
-        host.ok(&format!("attach red --name web --netns {}", web.name()));
-        host.program = binary().into();
-        for (verb, rest) in NEWER {
-            let told = host.try_line(&format!("{verb} {rest}"));
-            assert!(!told.ok() && told.err.contains("the daemon still runs vxmesh 0.1"), "{told:?}");
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! A host with three workers, and a host of the release, which knows no groups: its messages mix their receivers.
+//! A host with three workers, beside a host of the last release.
 
 use std::net::UdpSocket;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 
-use crate::{for_each_release, host_of, released};
+use crate::{host_of, released};
 use support::cluster::{Container, container, wait_agreement};
 use support::fabric::Fabric;
 use support::host::Host;
@@ -54,7 +54,7 @@ fn flows_keep_their_order(released: &Path, options: &str) {
     wait_agreement(&hosts.each_ref());
     let [near, far] = containers.each_ref().map(|of_host| &of_host[0]);
     near.ns.ping(far.ip);
-    // A restart of 0.1 empties its containers' ARP caches. While ARP is under way, their kernel changes the order.
+    // While ARP is under way, a container's kernel changes the order.
     for (from, others) in [(near, &containers[1]), (far, &containers[0])] {
         for to in others {
             from.ns.ip(&format!("neigh replace {} lladdr {} dev eth0", to.ip, to.endpoint.mac));
@@ -84,15 +84,12 @@ fn flows_keep_their_order(released: &Path, options: &str) {
     streams.into_iter().for_each(Transfer::finish);
 }
 
-fn plain_flows_keep_their_order_while_groups_move_and_hosts_restart(version: &str) {
-    flows_keep_their_order(&released!(version), "");
+#[test]
+fn plain_flows_keep_their_order_while_groups_move_and_hosts_restart() {
+    flows_keep_their_order(&released!(), "");
 }
 
-fn encrypted_flows_keep_their_order_while_groups_move_and_hosts_restart(version: &str) {
-    flows_keep_their_order(&released!(version), "--opt encrypted");
+#[test]
+fn encrypted_flows_keep_their_order_while_groups_move_and_hosts_restart() {
+    flows_keep_their_order(&released!(), "--opt encrypted");
 }
-
-for_each_release!(
-    plain_flows_keep_their_order_while_groups_move_and_hosts_restart,
-    encrypted_flows_keep_their_order_while_groups_move_and_hosts_restart,
-);

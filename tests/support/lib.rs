@@ -53,6 +53,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use vxmesh_datapath::core::release::Release;
+
 pub use ability::{installed, restart_to_ignore_tests, root, skip, tool};
 pub use poll::{holds_within, holds_within_no_backoff, wait_until, wait_until_no_backoff};
 
@@ -76,20 +78,23 @@ pub fn resumed<T>(mut receive: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// Returns the path of a released program, or why there is none.
-pub fn released_program(version: &str) -> Result<PathBuf, String> {
-    build_release(&[version])
+/// The only release whose program runs beside today's. `tests/released/` has a directory of that name.
+pub const LAST_RELEASE: Release = Release::OLDEST_SUPPORTED;
+
+/// Returns the path of the last release's program, or why there is none.
+pub fn released_program() -> Result<PathBuf, String> {
+    build_release(&[])
 }
 
 /// As [`released_program`], for measurements.
-pub fn optimized_released_program(version: &str) -> Result<PathBuf, String> {
-    build_release(&[version, "--optimized"])
+pub fn optimized_released_program() -> Result<PathBuf, String> {
+    build_release(&["--optimized"])
 }
 
-fn build_release(arguments: &[&str]) -> Result<PathBuf, String> {
+fn build_release(options: &[&str]) -> Result<PathBuf, String> {
     root()?;
     let script = Path::new(ROOT).join("tests/released/program");
-    let output = netns::Output::of(Command::new(script).args(arguments));
+    let output = netns::Output::of(Command::new(script).arg(LAST_RELEASE.to_string()).args(options));
     match output.code {
         Some(0) => Ok(output.out.trim().into()),
         Some(77) => Err(output.err.trim().to_owned()),

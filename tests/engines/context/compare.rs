@@ -76,7 +76,7 @@ fn connect(host: &Host, socket: &str) -> UnixStream {
 }
 
 /// A connection to the context that has carried an unchanged call.
-pub(super) fn pinged_connection(host: &Host) -> UnixStream {
+fn pinged_connection(host: &Host) -> UnixStream {
     let mut stream = connect(host, CONTEXT_SOCKET);
     stream.write_all(PING.as_bytes()).unwrap();
     let head = read_head(&mut stream);
@@ -85,7 +85,7 @@ pub(super) fn pinged_connection(host: &Host) -> UnixStream {
 }
 
 /// Sends a request after which the server closes the connection, and returns the answer.
-pub(super) fn last_exchange(stream: &mut UnixStream, request: &str) -> String {
+fn last_exchange(stream: &mut UnixStream, request: &str) -> String {
     stream.write_all(request.as_bytes()).unwrap();
     read_rest(stream)
 }

@@ -1,10 +1,7 @@
 //! Many restarts, and faults that take seconds to show.
 
 use super::transfer::ExecTransfer;
-use super::{
-    FIND_PROCESS, USE_RELEASED, USE_TODAYS, compare, host_with_container, host_with_release, mount_socket,
-    restart_after, upgrade_and_downgrade_under_streams,
-};
+use super::{FIND_PROCESS, host_with_container, mount_socket};
 use crate::beside_docker::{CONTEXT, ask_mount};
 use crate::swarm::eventually;
 use support::engines::{self, Host};
@@ -73,56 +70,4 @@ fn a_mounted_socket_stays_beside_a_daemon_without_docker() {
     host.start_daemon("");
     host.run(&ask_mount(&host, "tool", "/containers/json"));
     host.run(&format!("{CONTEXT} ps"));
-}
-
-#[test]
-#[ignore = "tests/long runs it"]
-fn a_mounted_socket_outlives_the_upgrade_from_0_5_and_the_way_back() {
-    need!(engines::can_run());
-    let host = match host_with_release("0.5") {
-        Ok(host) => host,
-        Err(why) => return support::skip(&why),
-    };
-    let ask = mount_socket(&host);
-    let holder = host.run(FIND_PROCESS);
-
-    restart_after(&host, USE_TODAYS);
-    host.run(&ask);
-    eventually(&host, &format!("! kill -0 {holder}"));
-    let process = host.run(FIND_PROCESS);
-
-    let mut transfer = ExecTransfer::start(&host);
-    let mut kept_alive = compare::pinged_connection(&host);
-    transfer.send_during(1, || restart_after(&host, USE_RELEASED));
-    host.run(&ask);
-    let networks = compare::last_exchange(&mut kept_alive, "GET /networks HTTP/1.0\r\n\r\n");
-    assert!(networks.contains(r#""Name":"bridge""#), "{networks}");
-    // Only 0.5 writes the names of fields in lower case, so it has accepted all these clients.
-    host.run(&format!(
-        "for _ in $(seq 20); do {} --include | grep ^api-version; done",
-        ask_mount(&host, "tool", "/_ping")
-    ));
-
-    transfer.send_during(1, || restart_after(&host, USE_TODAYS));
-    transfer.finish();
-    host.run(&ask);
-    assert_eq!(host.run(FIND_PROCESS), process);
-}
-
-#[test]
-#[ignore = "tests/long runs it"]
-fn streams_and_a_mounted_socket_outlive_the_upgrade_from_0_6_and_the_way_back() {
-    upgrade_and_downgrade_under_streams("0.6");
-}
-
-#[test]
-#[ignore = "tests/long runs it"]
-fn streams_and_a_mounted_socket_outlive_the_upgrade_from_0_7_and_the_way_back() {
-    upgrade_and_downgrade_under_streams("0.7");
-}
-
-#[test]
-#[ignore = "tests/long runs it"]
-fn streams_and_a_mounted_socket_outlive_the_upgrade_from_0_8_and_the_way_back() {
-    upgrade_and_downgrade_under_streams("0.8");
 }

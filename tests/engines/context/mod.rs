@@ -24,9 +24,9 @@ fn host_with_container() -> Host {
     host
 }
 
-/// As [`host_with_container`], with the daemon of a release. Fails if that cannot be built here.
-fn host_with_release(version: &str) -> Result<Host, String> {
-    let released = support::released_program(version)?;
+/// As [`host_with_container`], with the daemon of the last release. Fails if that cannot be built here.
+fn host_with_release() -> Result<Host, String> {
+    let released = support::released_program()?;
     let host = Host::start(&Underlay::new(), 2);
     std::fs::copy(released, host.file("/run/released")).unwrap();
     host.run(USE_RELEASED);
@@ -76,13 +76,9 @@ fn exec_outlives_the_daemon_in_a_confined_process() {
 }
 
 #[test]
-fn streams_and_a_mounted_socket_outlive_the_upgrade_from_0_9_and_the_way_back() {
-    upgrade_and_downgrade_under_streams("0.9");
-}
-
-fn upgrade_and_downgrade_under_streams(version: &str) {
+fn streams_and_a_mounted_socket_outlive_the_upgrade_and_the_way_back() {
     need!(engines::can_run());
-    let host = match host_with_release(version) {
+    let host = match host_with_release() {
         Ok(host) => host,
         Err(why) => return support::skip(&why),
     };

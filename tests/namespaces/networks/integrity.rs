@@ -5,17 +5,17 @@ use vxmesh_controlplane::node::TapKind;
 
 use support::cluster::wait_settled;
 use support::faulty_cable::{Faults, FaultyCable};
-use support::host::{Host, binary};
+use support::host::Host;
 use support::lab::{Family, Pair, kernel_vtep};
 use support::netns::Netns;
 use support::root;
 use support::transfer::transfer;
 
-/// Two hosts on a cable without faults so far. The second runs this program.
-fn cluster(kind: TapKind, program: &str, arguments: &[&str]) -> (FaultyCable, Pair) {
+/// Two hosts on a cable without faults so far.
+fn cluster(kind: TapKind, arguments: &[&str]) -> (FaultyCable, Pair) {
     let (cable, a, b) = FaultyCable::underlay(kind);
     let a = Host::start(a, Family::V4.vtep(1), arguments);
-    let b = Host::start_program(program.as_ref(), b, Family::V4.vtep(2), arguments, None);
+    let b = Host::start(b, Family::V4.vtep(2), arguments);
     a.join(&b);
     wait_settled(&[&a, &b]);
     (cable, Pair { a, b })
@@ -36,7 +36,7 @@ fn with_kernel_vtep(a: Netns, b: &Netns, arguments: &[&str]) -> (Host, Netns, Ne
 #[test]
 fn no_flipped_bit_reaches_a_container() {
     need!(root());
-    let (cable, pair) = cluster(TapKind::Plain, binary(), &[]);
+    let (cable, pair) = cluster(TapKind::Plain, &[]);
     pair.create("plain", 7, "--subnet 10.1.0.0/24 --subnet fd01::/64");
     pair.create("secret", 8, "--subnet 10.2.0.0/24 --opt encrypted");
     let networks = ["plain", "secret"].map(|network| {
@@ -69,7 +69,7 @@ fn a_foreign_vtep_gets_complete_checksums() {
 #[test]
 fn a_host_with_partial_checksums_off_sends_complete_ones() {
     need!(root());
-    let (cable, pair) = cluster(TapKind::Plain, binary(), &["--partial-checksums", "off"]);
+    let (cable, pair) = cluster(TapKind::Plain, &["--partial-checksums", "off"]);
     pair.create("plain", 7, "--subnet 10.1.0.0/24 --subnet fd01::/64");
     let [web, db] = ["web", "db"].map(Netns::new);
     pair.on_a("plain", &web, "");
@@ -83,14 +83,12 @@ fn a_host_with_partial_checksums_off_sends_complete_ones() {
 mod long {
     use std::io::{Read, Write};
     use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-    use std::process::Command;
 
     use serde_json::Value;
 
     use super::*;
     use crate::endpoints::machines::{backend, boot};
     use support::machine::machines;
-    use support::netns::Output;
     use support::transfer::{Transfer, pattern};
     use support::{CONVERGENCE_WAIT, wait_until};
 
@@ -113,9 +111,12 @@ mod long {
     }
 
     /// Both directions, on a plain network with both families and on an encrypted one.
-    fn between_containers(program: &str) {
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn between_two_nodes() {
+        need!(root());
         in_all_settings(|kind, faults, arguments| {
-            let (cable, pair) = cluster(kind, program, arguments);
+            let (cable, pair) = cluster(kind, arguments);
             pair.create("plain", 7, "--subnet 10.1.0.0/24 --subnet fd01::/64");
             pair.create("secret", 8, "--subnet 10.2.0.0/24 --opt encrypted");
             cable.set(faults);
@@ -130,30 +131,10 @@ mod long {
 
     #[test]
     #[ignore = "tests/long runs it"]
-    fn between_two_nodes() {
-        need!(root());
-        between_containers(binary());
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
-    fn with_a_node_of_0_2() {
-        need!(root());
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/released/program");
-        let found = Output::of(Command::new(script).arg("0.2"));
-        if found.code == Some(77) {
-            return support::skip(found.err.trim());
-        }
-        assert!(found.ok(), "{}", found.err);
-        between_containers(found.out.trim());
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
     fn by_a_virtual_ip_and_a_published_port() {
         need!(root());
         in_all_settings(|kind, faults, arguments| {
-            let (cable, pair) = cluster(kind, binary(), arguments);
+            let (cable, pair) = cluster(kind, arguments);
             pair.create("red", 7, "--subnet 10.1.0.0/24");
             pair.b.ok("service create shop --network red --publish 8080:80");
             let [web, db] = ["web", "db"].map(Netns::new);
@@ -193,7 +174,7 @@ mod long {
     fn to_a_virtual_machine_and_back() {
         need!(root().and_then(|()| machines()));
         in_all_settings(|kind, faults, arguments| {
-            let (cable, pair) = cluster(kind, binary(), arguments);
+            let (cable, pair) = cluster(kind, arguments);
             pair.create("red", 7, "--subnet 10.1.0.0/24");
             let client = Netns::new("client");
             pair.on_b("red", &client, "");
