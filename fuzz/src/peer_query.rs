@@ -21,11 +21,10 @@ pub fn run(input: &[u8]) {
     }
     let _ = ExplainIngress::new(String::from_utf8_lossy(input)).parts();
     match read(input) {
-        Some(PeerQuery::Flows { filter, .. }) => {
-            stands_for(filter.from.as_deref().unwrap_or_default(), filter.to.as_deref().unwrap_or_default(), "blue");
-            drop(FlowConditions::new(&filter.into()));
+        Some(PeerQuery::FlowList { query, .. }) => {
+            stands_for(query.from.as_deref().unwrap_or_default(), query.to.as_deref().unwrap_or_default(), "blue");
+            drop(FlowConditions::new(&query));
         }
-        Some(PeerQuery::FlowList { query, .. }) => drop(FlowConditions::new(&query)),
         Some(PeerQuery::Capture { options, .. }) => drop(options.parse().map(|filter| filter.passes(input))),
         _ => {}
     }

@@ -221,11 +221,6 @@ impl FlowConditions {
     pub(crate) fn has_transport(&self) -> bool {
         !(self.ports.is_empty() && self.protocols.is_empty() && self.patterns().all(EndPattern::is_name_only))
     }
-
-    /// Whether there are conditions that [`super::FlowFilter`] has no field for.
-    pub(crate) fn exceeds_first_filter(&self) -> bool {
-        self.has_transport() || self.endpoint.is_some() || !self.either.is_empty() || self.since.is_some()
-    }
 }
 
 #[cfg(test)]

@@ -5,25 +5,19 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use vxmesh_controlplane::tables::Id;
-use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::capture::{CaptureOptions, CaptureRequest};
 use super::container_list::ContainerQuery;
 use super::explain::Explain;
 use super::flow_reports::{FlowQuery, TrafficQuery};
 use super::probe::ProbeQuery;
-use super::traffic::FlowFilter;
 
 /// A query to another node, mostly about that node's own containers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum PeerQuery {
-    /// The form of [`PeerQuery::TrafficReport`] that version 0.2 knows.
-    Traffic,
     /// Returns [`super::TrafficReport`].
     TrafficReport { query: TrafficQuery, max_links: usize },
-    /// The form of [`PeerQuery::FlowList`] that version 0.2 knows.
-    Flows { filter: FlowFilter, after: Option<u64> },
     /// Returns the node's part of [`super::FlowList`].
     FlowList { query: FlowQuery, after: Option<u64> },
     /// Returns the node's part of [`super::DnsQueryList`].
@@ -32,9 +26,7 @@ pub(crate) enum PeerQuery {
     Calls(FlowQuery),
     /// Returns [`super::Explanation`].
     Explain(Explain),
-    /// Returns the addresses of the container's listening sockets, or `None` for a VM. For version 0.2.
-    Listeners { endpoint: Id, protocol: Protocol },
-    /// Returns [`super::CaptureBatch`]. Version 0.2 ignores `options`.
+    /// Returns [`super::CaptureBatch`].
     Capture {
         endpoint: Id,
         request: CaptureRequest,

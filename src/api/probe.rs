@@ -12,7 +12,7 @@ use vxmesh_datapath::wire::protocol::Protocol;
 /// The probes that a TAP has seen, by their index in [`ProbeWatchRequest::clients`].
 pub(crate) type TapSightings = BTreeMap<usize, ProbeSighting>;
 
-/// A query of `vxmesh explain` to a host of version 0.3 or later.
+/// A query of `vxmesh explain` to another host.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ProbeQuery {
@@ -131,9 +131,9 @@ pub(crate) struct HostPort {
     /// Whether rootless Podman forwards it, so that its clients pass no TAP.
     #[serde(default)]
     pub(crate) is_engines: bool,
-    /// The host's addresses at which Docker itself publishes the port. `None` before version 0.8.
+    /// The host's addresses at which Docker itself publishes the port.
     #[serde(default)]
-    pub(crate) open_in_docker: Option<Vec<IpAddr>>,
+    pub(crate) open_in_docker: Vec<IpAddr>,
     /// Where ingress rules keep it closed, since they could not judge that address family. As in `open`.
     #[serde(default)]
     pub(crate) closed_by_rules: Vec<IpAddr>,

@@ -45,19 +45,10 @@ impl Control {
             PeerQuery::Explain(request) => self.explain_here(&request).await.and_then(json),
             PeerQuery::Probe(query) => self.answer_probe_query(peer, query).await,
             PeerQuery::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),
-            PeerQuery::Listeners { endpoint, protocol } => {
-                blocking(move || json(control.listeners(&endpoint, protocol)?)).await
-            }
 
-            // Traffic. `Traffic` and `Flows` are the forms of `TrafficReport` and `FlowList` that version 0.2 sends.
-            PeerQuery::Traffic => {
-                blocking(move || json(control.observer.traffic(&Default::default(), usize::MAX))).await
-            }
+            // Traffic.
             PeerQuery::TrafficReport { query, max_links } => {
                 blocking(move || json(control.observer.traffic(&query, max_links))).await
-            }
-            PeerQuery::Flows { filter, after } => {
-                blocking(move || json(control.observer.flows(&filter.into(), after)?)).await
             }
             PeerQuery::FlowList { query, after } => {
                 blocking(move || json(control.observer.flows(&query, after)?)).await

@@ -151,7 +151,7 @@ impl Control {
         ))
     }
 
-    /// The names of the hosts that serve Docker. Those that are down or too old to tell are left out. Blocks.
+    /// The names of the hosts that serve Docker. Those that do not answer are left out. Blocks.
     fn docker_hosts(&self) -> Vec<String> {
         let others: Vec<(NodeId, String)> = {
             let machine = &self.lock().node.machine;

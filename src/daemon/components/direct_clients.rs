@@ -1,8 +1,7 @@
 //! The part of a drain for clients that connect to a backend's own address, as from `tasks.NAME` or `dnsrr`.
 //!
-//! The backend's host counts their connections at the TAP, so the clients' hosts may run any version. Health checks
-//! stay inside the container, and never pass the TAP. Connections through a virtual IP look the same there, so this
-//! part runs after those have ended.
+//! The backend's host counts their connections at the TAP. Health checks stay inside the container, and never pass the
+//! TAP. Connections through a virtual IP look the same there, so this part runs after those have ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +16,6 @@ use vxmesh_controlplane::dns::DNS_TTL;
 use vxmesh_controlplane::tables::{EndpointRecord, Id, Mode, Protocol, Tables, check_list_lengths};
 use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::plan::Plan;
-use vxmesh_datapath::core::release::Release;
 
 use super::health::set_backend_health;
 use crate::api::DirectConnections;
@@ -99,19 +97,18 @@ impl<'a> DirectDrain<'a> {
         self.deadlines.values().copied().max().unwrap_or(self.cached_until)
     }
 
-    /// Empty if the node is down, or too old to tell.
+    /// Empty if the node is down.
     async fn ask_for_clients(&self) -> Result<Vec<BackendClients>, Error> {
         let backends: Vec<Id> = self.deadlines.keys().copied().collect();
-        let (is_here, can_tell) = {
+        let (is_here, is_up) = {
             let machine = &self.shared.lock().node.machine;
-            let knows_query = machine.release_of(&self.node) >= Release::WITH_DIRECT_CLIENTS;
-            (machine.me() == self.node, knows_query && machine.is_up(&self.node))
+            (machine.me() == self.node, machine.is_up(&self.node))
         };
 
         if is_here {
             let shared = self.shared.clone();
             blocking(move || backend_clients(&shared, &backends)).await
-        } else if can_tell {
+        } else if is_up {
             self.shared.query_peer(&self.node, &PeerQuery::BackendClients { backends }).await
         } else {
             Ok(Vec::new())
@@ -137,29 +134,22 @@ impl<'a> DirectDrain<'a> {
         }
 
         // Only a client's own host sees whether it has bypassed the virtual IP.
-        let hosts = self.hosts_of_possible_clients(&behind_vip);
+        let hosts = self.live_hosts();
         let queries = hosts.into_iter().map(|host| self.ask_for_direct_use(host, behind_vip.clone())).collect();
         for answer in self.shared.query_cluster(queries).await {
             match answer {
                 Ok(used_directly) => cached.extend(used_directly),
-                // That host cannot tell, so any recent client may have been a direct one.
+                // That host has not answered, so any recent client may have been a direct one.
                 Err(_) => cached.extend(behind_vip.iter().filter(|id| recently_used.contains(id))),
             }
         }
         cached
     }
 
-    /// The live hosts, without the older ones that have no container on a network of the `backends`. Those cannot tell
-    /// of their clients, and would make each drain wait for the TTL.
-    fn hosts_of_possible_clients(&self, backends: &[Id]) -> BTreeSet<NodeId> {
-        let node = &self.shared.lock().node;
-        let networks = backends.iter().filter_map(|id| Some(node.tables.get_endpoint(id)?.network)).into_set();
-        let neighbors = networks.iter().flat_map(|network| node.tables.endpoints_of(network));
-        let with_neighbors = neighbors.filter_map(|endpoint| node.other_node_of(endpoint)).into_set();
-
-        let can_tell = |host: &NodeId| node.machine.release_of(host) >= Release::WITH_DIRECT_CLIENTS;
-        let others = node.machine.up().into_iter().filter(|host| can_tell(host) || with_neighbors.contains(host));
-        others.chain([node.machine.me()]).into_set()
+    /// The hosts that are up, this one included.
+    fn live_hosts(&self) -> BTreeSet<NodeId> {
+        let machine = &self.shared.lock().node.machine;
+        machine.up().into_iter().chain([machine.me()]).into_set()
     }
 
     async fn ask_for_direct_use(&self, host: NodeId, backends: Vec<Id>) -> Result<Vec<Id>, Error> {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::tables::{Id, Refusal};
 use vxmesh_datapath::core::connections::LocalEndpointKey;
-use vxmesh_datapath::core::release::Release;
 
 use crate::api;
 use crate::daemon::Control;
@@ -24,7 +23,8 @@ impl Control {
     ) -> Result<api::CaptureBatch, Error> {
         let request = api::CaptureRequest { id };
         let options = options.unwrap_or_default();
-        let filter = options.parse().map_err(Error::invalid)?;
+        // Reject malformed options before another node is asked.
+        options.parse().map_err(Error::invalid)?;
 
         let (endpoint, peer) = {
             let node = &self.lock().node;
@@ -35,17 +35,7 @@ impl Control {
             let control = self.clone();
             return blocking(move || control.capture_here(endpoint, request, &options, None)).await;
         };
-
-        let mut batch: api::CaptureBatch =
-            self.query_peer(&peer, &PeerQuery::Capture { endpoint, request, options }).await?;
-        // An older peer ignores the filter and the snap length, so they are applied here.
-        if self.lock().node.machine.release_of(&peer) < Release::WITH_FLOW_CONDITIONS {
-            batch.frames.retain(|packet| filter.passes(&packet.frame.bytes));
-            for packet in &mut batch.frames {
-                packet.length = filter.snap(&mut packet.frame.bytes);
-            }
-        }
-        Ok(batch)
+        self.query_peer(&peer, &PeerQuery::Capture { endpoint, request, options }).await
     }
 
     /// Serves one request of a packet capture on the local endpoint `id`. A request without `request.id` starts a

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
-use vxmesh_datapath::core::release::Release;
 
 use crate::api;
 use crate::api::conditions::FlowConditions;
 use crate::daemon::Control;
 use crate::daemon::components::observer::{
-    HostList, LinkFolding, OlderHosts, TrafficObserver, explain_unknown, join_refused_flows, join_refused_links,
+    HostList, LinkFolding, TrafficObserver, explain_unknown, join_refused_flows, join_refused_links,
 };
 use crate::daemon::shared::peer_query::PeerQuery;
 use crate::host::error::Error;
@@ -24,19 +23,9 @@ const MAX_CLUSTER_LINKS: usize = 4000;
 const MAX_GATHERED_LINKS: usize = 20_000;
 const MIN_HOST_LINKS: usize = 200;
 
-/// Another member of the cluster.
-struct QueriedNode {
-    node: NodeId,
-    name: String,
-    /// Whether the node runs version 0.2.
-    is_older: bool,
-}
-
 struct NodeResponse<T> {
     node: NodeId,
     name: String,
-    /// Whether the node runs version 0.2.
-    is_older: bool,
     answer: T,
 }
 
@@ -68,16 +57,14 @@ impl Control {
         let max_links = (MAX_GATHERED_LINKS / hosts).max(MIN_HOST_LINKS);
 
         let local_query = query.clone();
-        let (responses, missing) = self
-            .ask_all(move |observer| Ok(observer.traffic(&local_query, max_links)), &|peer| match peer.is_older {
-                true => PeerQuery::Traffic,
-                false => PeerQuery::TrafficReport { query: query.clone(), max_links },
+        let (responses, missing) =
+            self.ask_all(move |observer| Ok(observer.traffic(&local_query, max_links)), &|_| {
+                PeerQuery::TrafficReport { query: query.clone(), max_links }
             })
             .await?;
 
-        let observer = self.observer.clone();
         let away = self.away_among(&missing);
-        blocking(move || Ok(api::TrafficReport { missing, away, ..merge_traffic(&observer, &query, responses) })).await
+        blocking(move || Ok(api::TrafficReport { missing, away, ..merge_traffic(&query, responses) })).await
     }
 
     /// Lists the connections that match `query`, gathered from all hosts. A client that polls sends a cursor for each
@@ -86,26 +73,19 @@ impl Control {
         let cursors = ListCursors::take_from(&mut query)?;
         let conditions = FlowConditions::new(&query).map_err(Error::invalid)?;
 
-        // Hosts that run vxmesh 0.2 understand only a simple filter. They are sent that, and the full conditions are
-        // applied to their answers here.
-        let (me, older_hosts) = self.own_id_and_older_hosts();
-        let simple_filter = older_hosts.filter(&conditions);
-
+        let me = self.lock().node.machine.me();
         let local_query = query.clone();
         let local_cursor = cursors.after(&me);
         let (mut responses, missing) = self
-            .ask_all(move |observer| observer.flows(&local_query, local_cursor), &|peer| match peer.is_older {
-                true => PeerQuery::Flows { filter: simple_filter.clone(), after: cursors.after(&peer.node) },
-                false => PeerQuery::FlowList { query: query.clone(), after: cursors.after(&peer.node) },
+            .ask_all(move |observer| observer.flows(&local_query, local_cursor), &|peer| PeerQuery::FlowList {
+                query: query.clone(),
+                after: cursors.after(peer),
             })
             .await?;
 
-        for NodeResponse { name, is_older, answer, .. } in &mut responses {
+        for NodeResponse { name, answer, .. } in &mut responses {
             for item in &mut answer.items {
                 item.flow.node_name.clone_from(name);
-            }
-            if *is_older {
-                older_hosts.complete_flows(&conditions, answer);
             }
         }
 
@@ -115,18 +95,6 @@ impl Control {
         // two.
         join_refused_flows(&mut flows);
         Ok(api::FlowList { flows, coverage })
-    }
-
-    /// This node's id, and the translator for the requests and answers of hosts that run vxmesh 0.2. That needs a copy
-    /// of all endpoints' names, so it stays empty unless the cluster has such a host.
-    fn own_id_and_older_hosts(&self) -> (NodeId, OlderHosts) {
-        let (has_older_hosts, me) = {
-            let machine = &self.lock().node.machine;
-            let oldest = machine.replica().others().map(|node| machine.release_of(&node)).min();
-            (oldest.is_some_and(|release| release < Release::WITH_FLOW_CONDITIONS), machine.me())
-        };
-        let older = if has_older_hosts { self.observer.with_directory(OlderHosts::new) } else { OlderHosts::default() };
-        (me, older)
     }
 
     /// Lists the containers' DNS queries that match `query`, gathered from all hosts. A client that polls sends a
@@ -148,7 +116,7 @@ impl Control {
         let local_cursor = cursors.after(&me);
         let (mut responses, missing) =
             self.ask_all(move |observer| observer.dns_queries(&local_query, local_cursor), &|peer| {
-                PeerQuery::DnsQueries { query: query.clone(), after: cursors.after(&peer.node) }
+                PeerQuery::DnsQueries { query: query.clone(), after: cursors.after(peer) }
             })
             .await?;
 
@@ -243,41 +211,32 @@ impl Control {
         names.filter(|name| missing.iter().any(|node| node.node_name == *name)).collect()
     }
 
-    /// This node's id, and all other members.
-    fn queried_nodes(&self) -> (NodeId, Vec<QueriedNode>) {
-        let machine = &self.lock().node.machine;
-        let others = machine.replica().others().map(|node| QueriedNode {
-            node,
-            name: machine.name_of(&node),
-            is_older: machine.release_of(&node) < Release::WITH_FLOW_CONDITIONS,
-        });
-        (machine.me(), others.collect())
-    }
-
     /// Asks all hosts at once about the traffic that they have recorded. `ask_here` reads this host's records, and
     /// `query_for` builds the request for each other member. Returns the responses, and the nodes that have failed or
     /// not answered in time.
     async fn ask_all<T: DeserializeOwned + Send + 'static>(
         &self,
         ask_here: impl FnOnce(&TrafficObserver) -> Result<T, Error> + Send + 'static,
-        query_for: &(dyn Fn(&QueriedNode) -> PeerQuery + Sync),
+        query_for: &(dyn Fn(&NodeId) -> PeerQuery + Sync),
     ) -> Result<(Vec<NodeResponse<T>>, Vec<api::MissingNode>), Error> {
-        let (me, peers) = self.queried_nodes();
+        let (me, peers): (NodeId, Vec<(NodeId, String)>) = {
+            let machine = &self.lock().node.machine;
+            (machine.me(), machine.replica().others().map(|node| (node, machine.name_of(&node))).collect())
+        };
         let mut calls = Vec::new();
-        for peer in &peers {
-            calls.push(async move { self.query_peer(&peer.node, &query_for(peer)).await });
+        for (peer, _) in &peers {
+            calls.push(async move { self.query_peer(peer, &query_for(peer)).await });
         }
 
         let observer = self.observer.clone();
         let (own_answer, answers) = tokio::join!(blocking(move || ask_here(&observer)), self.query_cluster(calls));
 
-        // `is_older` marks the answers of hosts that run vxmesh 0.2.
         let own_name = self.options.name.clone();
-        let mut responses = vec![NodeResponse { node: me, name: own_name, is_older: false, answer: own_answer? }];
+        let mut responses = vec![NodeResponse { node: me, name: own_name, answer: own_answer? }];
         let mut missing = Vec::new();
-        for (QueriedNode { node, name, is_older }, answer) in peers.into_iter().zip(answers) {
+        for ((node, name), answer) in peers.into_iter().zip(answers) {
             match answer {
-                Ok(answer) => responses.push(NodeResponse { node, name, is_older, answer }),
+                Ok(answer) => responses.push(NodeResponse { node, name, answer }),
                 Err(why) => missing.push(api::MissingNode { node_name: name, reason: why.to_string() }),
             }
         }
@@ -300,24 +259,13 @@ fn filter_terms_seen<T>(conditions: &FlowConditions, responses: &[NodeResponse<H
 
 /// Joins the hosts' traffic reports into one, with at most [`MAX_CLUSTER_LINKS`] links. A link is a row with the
 /// traffic between two parties. Blocks.
-fn merge_traffic(
-    observer: &TrafficObserver,
-    query: &api::TrafficQuery,
-    responses: Vec<NodeResponse<api::TrafficReport>>,
-) -> api::TrafficReport {
+fn merge_traffic(query: &api::TrafficQuery, responses: Vec<NodeResponse<api::TrafficReport>>) -> api::TrafficReport {
     let mut all = api::TrafficReport::default();
-    let mut older_hosts = None;
-    for NodeResponse { name, is_older, mut answer, .. } in responses {
+    for NodeResponse { name, mut answer, .. } in responses {
         // Believe a host only about its own containers, and about links with an end on it.
         confine_to_node(&mut answer, &name);
         if query.no_links {
             answer.links.clear();
-        }
-
-        // A host with vxmesh 0.2 reports no workloads, so look them up here.
-        if is_older {
-            let older_hosts = older_hosts.get_or_insert_with(|| observer.with_directory(OlderHosts::new));
-            older_hosts.complete_traffic(&name, &mut answer);
         }
 
         all.containers.extend(answer.containers);

@@ -1,10 +1,8 @@
 //! Lists and inspects endpoints for the API.
 
-use std::net::SocketAddr;
-
 use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::node::NamespaceId;
-use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Id, Protocol, Refusal};
+use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Id, Refusal};
 
 use crate::api::{self, EndpointFilter, Sandbox};
 use crate::daemon::Control;
@@ -12,7 +10,6 @@ use crate::daemon::commands::view;
 use crate::daemon::shared::state::DaemonState;
 use crate::host::error::Error;
 use crate::host::sandbox::netns::{self, Namespace};
-use crate::host::sandbox::sockets;
 
 impl Control {
     /// Lists the cluster's endpoints that pass `filter`, sorted by network and name.
@@ -71,19 +68,6 @@ impl Control {
         let labels = id.and_then(|id| node.tables.labels_of(&id)).cloned().unwrap_or_default();
         let rate = id.and_then(|id| node.attachments.get(&id)).map(|attachment| attachment.rate).unwrap_or_default();
         Ok(api::EndpointDetails { endpoint, labels, rate })
-    }
-
-    /// The listening sockets of a local container; `None` for a VM or gVisor. Blocks.
-    pub(in crate::daemon) fn listeners(&self, id: &Id, protocol: Protocol) -> Result<Option<Vec<SocketAddr>>, Error> {
-        let attachment = self.lock().node.attachments.get(id).cloned();
-        let Some(attachment) = attachment else {
-            return Err(Refusal::NotFound(format!("endpoint {} has been detached", id.short())).into());
-        };
-
-        if matches!(attachment.sandbox, Sandbox::Tap(_)) || self.lock().has_userspace_stack(&attachment) {
-            return Ok(None);
-        }
-        sockets::listening_in(&attachment, protocol).map(Some)
     }
 }
 

@@ -126,7 +126,7 @@ impl DaemonShared {
         if !hosts_to_ask.is_empty() {
             let query = PeerQuery::Bridged;
             let queries = hosts_to_ask.iter().map(|host| self.query_peer::<Vec<Id>>(host, &query)).collect();
-            // For a host that is down or too old, the tables have to do.
+            // For a host that does not answer, the tables have to do.
             bridged.extend(self.runtime.block_on(self.query_cluster(queries)).into_iter().flatten().flatten());
         }
         bridged.retain(|id| wanted.contains(id));

@@ -39,7 +39,7 @@ impl DaemonShared {
         for (asked, answer) in remote.values().zip(answers) {
             match answer {
                 Ok(told) => without.extend(told.into_iter().filter(|id| asked.contains(id))),
-                // For a host that is down or too old, the tables have to do.
+                // For a host that does not answer, the tables have to do.
                 Err(_) => without.extend(asked.iter().filter(|id| !self.is_link_local_likely(id))),
             }
         }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::cluster::rpc::{RpcRequest, RpcResponse};
-use vxmesh_datapath::core::release::Release;
 
 use super::fan_out::fan_out;
 use super::state::DaemonShared;
@@ -32,7 +31,7 @@ impl PeerQuery {
     /// The query's timeout. A slow node must not delay the results of all others.
     fn timeout(&self) -> Duration {
         Duration::from_secs(match self {
-            PeerQuery::Traffic | PeerQuery::TrafficReport { .. } => 2,
+            PeerQuery::TrafficReport { .. } => 2,
             PeerQuery::Explain(_) | PeerQuery::Probe(ProbeQuery::CallBack { .. }) => 25,
             _ => 5,
         })
@@ -64,17 +63,12 @@ impl DaemonShared {
 
     /// As [`DaemonShared::query_peer`], for a caller that decodes the answer itself.
     pub(in crate::daemon) async fn query_peer_json(&self, node: &NodeId, query: &PeerQuery) -> Result<String, String> {
-        let (name, release, contact, is_away) = {
+        let (name, contact, is_away) = {
             let machine = &self.lock().node.machine;
             let contact = machine.contact(node).filter(|_| machine.down_since(node).is_none());
-            (machine.name_of(node), machine.release_of(node), contact, machine.is_excused(node))
+            (machine.name_of(node), contact, machine.is_excused(node))
         };
         let (exchange, at) = contact.ok_or_else(|| no_answer(&name, is_away))?;
-        if release == Release::FIRST {
-            return Err(format!(
-                "host {name} runs vxmesh {release}, which does not support traffic monitoring: upgrade it"
-            ));
-        }
 
         let request = RpcRequest::Question(serde_json::to_string(query).map_err(|e| e.to_string())?);
         match self.ask_within(&exchange, at, &request, query.timeout()).await {

@@ -7,7 +7,6 @@ use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::tables::listed;
 use vxmesh_datapath::core::limits::abridge::abridge;
-use vxmesh_datapath::core::release::Release;
 
 use super::problem_scan;
 use crate::api::{ClusterHost, ClusterProblem, ClusterStatus, HostProblems, PeerQuery};
@@ -60,11 +59,10 @@ impl Control {
     }
 
     /// Completes `status --cluster` with the hosts that have not told their problems. Adds a problem for each host that
-    /// should have answered, and notes for those that cannot.
+    /// should have answered, and a note for the intermittent ones that are away.
     fn with_unchecked(&self, mut status: ClusterStatus, failures: Vec<UncheckedNode>) -> ClusterStatus {
         let this_host = self.own_cluster_host();
         let mut away = Vec::new();
-        let mut older = Vec::new();
         for UncheckedNode { node, name, why } in failures {
             status.unchecked.push(name.clone());
             status.unchecked_ids.push(node.to_string());
@@ -77,8 +75,6 @@ impl Control {
             let machine = &self.lock().node.machine;
             if machine.is_excused(&node) {
                 away.push(name);
-            } else if machine.release_of(&node) < Release::WITH_PROBLEM_QUERY {
-                older.push(name);
             } else {
                 let details = codes::node_unchecked(name, why).into_details(Duration::ZERO);
                 status.problems.push(ClusterProblem::new(details, &this_host));
@@ -87,13 +83,6 @@ impl Control {
 
         if !away.is_empty() {
             status.notes.push(format!("intermittent hosts that are offline were not checked: {}", listed(&away)));
-        }
-        if !older.is_empty() {
-            status.notes.push(format!(
-                "hosts older than vxmesh {} were not checked: {}; run `vxmesh status` on each of them",
-                Release::WITH_PROBLEM_QUERY,
-                listed(&older)
-            ));
         }
         status
     }
@@ -150,18 +139,6 @@ mod tests {
 
         assert_eq!(status.problems[0].hosts, ["nuc", "nuc"]);
         assert_eq!(status.problems[0].host_ids, ["1", "2"]);
-    }
-
-    #[test]
-    fn a_dead_host_is_listed_once_although_versions_word_it_differently() {
-        let report = |name: &str, summary: &str| {
-            let mut sent = answer([codes::silent_untested("c")]);
-            sent.problems[0].parts.summary = summary.into();
-            (host(name), sent)
-        };
-        let reports = vec![report("a", "host c does not answer"), report("b", "node c does not answer")];
-
-        assert_eq!(ClusterStatus::merge(reports).problems[0].hosts, ["a", "b"]);
     }
 
     #[test]

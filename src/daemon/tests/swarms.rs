@@ -2,14 +2,13 @@
 
 use std::net::IpAddr;
 
-use vxmesh_controlplane::cluster::entry::NodeBody;
-use vxmesh_controlplane::tables::{AddressAllocator, Id, NewNetwork, ServiceCreate, ServiceRecord};
+use vxmesh_controlplane::tables::{AddressAllocator, Id, NewNetwork, ServiceCreate};
 
 use super::control;
 use crate::host::thread_pools::blocking;
 
 #[tokio::test]
-async fn status_names_a_full_network_and_hosts_that_ignore_prefer_local() {
+async fn status_names_a_full_network() {
     let dir = tempfile::tempdir().unwrap();
     let (control, _events) = control(dir.path());
     let says = |words: &str| control.status().problems.iter().any(|problem| problem.what.contains(words));
@@ -20,13 +19,8 @@ async fn status_names_a_full_network_and_hosts_that_ignore_prefer_local() {
     for n in 2..7 {
         assert!(!says("network tiny is using"));
         let request = ServiceCreate { name: format!("web{n}"), ..Default::default() };
-        let service = ServiceRecord { prefer_local: true, ..request.record(Id([n; 32]), String::new(), vec![network]) };
+        let service = request.record(Id([n; 32]), String::new(), vec![network]);
         control.provide_service(&service, &[(network, [IpAddr::from([10, 44, 0, n])].into())].into()).unwrap();
     }
-    assert!(says("network tiny is using 5 of its 5 addresses") && !says("prefer-local"));
-    control.change_nowait(|state| {
-        let machine = &mut state.node.machine;
-        machine.describe(NodeBody { program: "0.3.0".into(), ..machine.own().clone() });
-    });
-    assert!(says("prefer-local is ignored on n1"));
+    assert!(says("network tiny is using 5 of its 5 addresses"));
 }

@@ -23,7 +23,6 @@ use tokio::runtime::Handle;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{AddressAllocator, COMPOSE_PROJECT_LABEL, Id, NetworkRecord, PLACEHOLDER_LABEL};
 use vxmesh_datapath::core::ipam::overlap;
-use vxmesh_datapath::core::release::Release;
 
 use super::ids::{self, DockerNetworkId};
 use super::network_list::{
@@ -140,11 +139,6 @@ impl DockerDriver {
         if adopted.labels.get(COMPOSE_PROJECT_LABEL) != new.labels.get(COMPOSE_PROJECT_LABEL) {
             return Ok(());
         }
-        // The new hash makes Compose recreate the network on the hosts that still have the old file, so all hosts must
-        // be able to adopt.
-        if self.control.read_node(|node, _| node.machine.level()) < Release::WITH_ADOPTED_NETWORKS {
-            return Ok(());
-        }
 
         self.control.revise_network(&adopted.id, |record| {
             record.labels.insert(COMPOSE_HASH_LABEL.to_owned(), hash.clone());
@@ -253,7 +247,7 @@ impl DockerDriver {
         let docker_id = match owner {
             Some(owner) if !is_provisional(&owner.name) => None,
             Some(owner) => self.known().networks.keys().find(|id| ids::networks(id).contains(&owner.id)).cloned(),
-            // An edit has added the subnet, and the error should say so. Or a host with 0.7 has pruned the placeholder.
+            // An edit has added the subnet, and the error should say so. Or the placeholder is gone: 0.7 pruned them.
             None => self.list_networks_now()?.into_iter().find(|it| it.subnets().contains(&pool)).map(|it| it.id),
         };
         let Some(docker_id) = docker_id else { return Ok(pool) };

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use vxmesh_controlplane::tables::{Id, Refusal, Tables, listed};
 use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Subject, Target};
-use vxmesh_datapath::core::release::Release;
 use vxmesh_datapath::wire::frame::protocol::{ICMP, TCP};
 use vxmesh_datapath::wire::protocol::Protocol;
 
@@ -35,13 +34,8 @@ impl Control {
         let subject = filter.subject.ok_or_else(|| Error::invalid("suggestions need a subject: add ?subject=NAME"))?;
         let control = self.clone();
         let text = subject.clone();
-        // `clients` has the queries that select the subject's containers in the traffic history. `level` is the oldest
-        // vxmesh version among the members: only kinds of targets that it understands are suggested.
-        let (clients, level) = blocking(move || {
-            let clients = control.clients_of(&text)?;
-            Ok((clients, control.lock().node.machine.level()))
-        })
-        .await?;
+        // `clients` has the queries that select the subject's containers in the traffic history.
+        let clients = blocking(move || control.clients_of(&text)).await?;
 
         let mut passed = BTreeSet::new();
         let mut refused = BTreeSet::new();
@@ -51,11 +45,11 @@ impl Control {
             let api::Calls { calls, is_complete, missing } = self.calls(query).await?;
             for call in &calls {
                 let list = if call.refused { &mut refused } else { &mut passed };
-                list.extend(targets(call, level));
+                list.extend(target_of(call));
 
                 // The call has reached an outside server by a name that no rule for a domain can express. A name
                 // without a dot is listed apart, since in a rule it would mean a container.
-                if let Some(name) = name_without_target(call, level) {
+                if let Some(name) = name_without_target(call) {
                     let target = Target { peer: Peer::Name(name.to_ascii_lowercase()), ports: ports_of(call) };
                     if is_short_name(&target) {
                         short_names.insert(target.to_string());
@@ -137,12 +131,10 @@ fn flow_query(tables: &Tables, subject: &Subject) -> Option<api::FlowQuery> {
     Some(query)
 }
 
-/// The targets that would allow a call. A container chooses the names that it asks for, and people paste the result
+/// The target that would allow a call. A container chooses the names that it asks for, and people paste the result
 /// into a shell, so only a target that reads back as itself passes.
-fn targets(call: &Call, level: Release) -> impl Iterator<Item = Target> {
-    let ports = ports_of(call);
-    let targets = peers_of(call, level).into_iter().map(move |peer| Target { peer, ports });
-    targets.filter(reads_back)
+fn target_of(call: &Call) -> Option<Target> {
+    Some(Target { peer: peer_of(call), ports: ports_of(call) }).filter(reads_back)
 }
 
 fn reads_back(target: &Target) -> bool {
@@ -150,9 +142,9 @@ fn reads_back(target: &Target) -> bool {
 }
 
 /// The name of a server outside that was reached, if no rule by domain can have it.
-fn name_without_target(call: &Call, level: Release) -> Option<&str> {
+fn name_without_target(call: &Call) -> Option<&str> {
     let (CallTarget::Domain(name) | CallTarget::PrivateDomain(name, _)) = &call.target else { return None };
-    if !call.refused && targets(call, level).next().is_none() { Some(name) } else { None }
+    if !call.refused && target_of(call).is_none() { Some(name) } else { None }
 }
 
 /// Whether a target is a name without a dot, and would not open a port of the host.
@@ -160,22 +152,17 @@ fn is_short_name(target: &Target) -> bool {
     matches!(&target.peer, Peer::Name(name) if !name.contains('.') && name != HOST_WORD) && reads_back(target)
 }
 
-/// The narrowest peers for a call that a cluster of this `level` knows.
-fn peers_of(call: &Call, level: Release) -> Vec<Peer> {
-    let has_narrow_rules = level >= Release::WITH_HOST_AND_NAME_RULES;
+/// The narrowest peer for a call.
+fn peer_of(call: &Call) -> Peer {
     match &call.target {
-        CallTarget::Address(_) if has_narrow_rules && call.is_own_host => vec![Peer::Host],
-        CallTarget::Address(ip) => vec![Peer::Prefix((*ip).into())],
-        CallTarget::Service(name) | CallTarget::Container(name) => vec![Peer::Name(name.to_ascii_lowercase())],
-        CallTarget::Domain(name) => vec![Peer::Domain(name.to_ascii_lowercase())],
+        CallTarget::Address(_) if call.is_own_host => Peer::Host,
+        CallTarget::Address(ip) => Peer::Prefix((*ip).into()),
+        CallTarget::Service(name) | CallTarget::Container(name) => Peer::Name(name.to_ascii_lowercase()),
+        CallTarget::Domain(name) => Peer::Domain(name.to_ascii_lowercase()),
         // A rule by name alone opens no private address.
         CallTarget::PrivateDomain(name, ip) => {
             let domain = Peer::Domain(name.to_ascii_lowercase());
-            if has_narrow_rules {
-                vec![Peer::DomainIn(domain.into(), (*ip).into())]
-            } else {
-                vec![domain, Peer::Prefix((*ip).into())]
-            }
+            Peer::DomainIn(domain.into(), (*ip).into())
         }
     }
 }
@@ -211,7 +198,7 @@ mod tests {
                 port,
                 refused: false,
             };
-            targets(&call, Release::WITH_HOST_AND_NAME_RULES).next().map(|target| target.to_string())
+            target_of(&call).map(|target| target.to_string())
         };
         assert_eq!(suggested("PyPI.org", "TCP").as_deref(), Some("pypi.org:443"));
         assert_eq!(suggested("pypi.org", "UDP").as_deref(), Some("pypi.org:443/udp"));
@@ -226,8 +213,6 @@ mod tests {
         let target = CallTarget::PrivateDomain("git.corp".to_owned(), [192, 168, 1, 7].into());
         let call =
             Call { target, is_own_host: false, protocol: Some("TCP".to_owned()), port: Some(22), refused: false };
-        let suggested = |level| targets(&call, level).map(|target| target.to_string()).collect::<Vec<_>>();
-        assert_eq!(suggested(Release::WITH_HOST_AND_NAME_RULES), ["git.corp@192.168.1.7:22"]);
-        assert_eq!(suggested(Release::WITH_POLICY), ["git.corp:22", "192.168.1.7:22"]);
+        assert_eq!(target_of(&call).unwrap().to_string(), "git.corp@192.168.1.7:22");
     }
 }

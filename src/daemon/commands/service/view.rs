@@ -10,7 +10,6 @@ use vxmesh_controlplane::tables::{
     EndpointLocation, EndpointRecord, Id, Mode, Probe, ServiceMembership, ServiceRecord, listed,
 };
 use vxmesh_datapath::core::balance::BackendHealth;
-use vxmesh_datapath::core::release::Release;
 
 use crate::api;
 use crate::daemon::Control;
@@ -316,13 +315,6 @@ pub(in crate::daemon) fn all_warnings(control: &Control, state: &DaemonState) ->
     if let Some(first) = idle.iter().min() {
         let services = if idle.len() == 1 { "service" } else { "services" };
         problems.push(codes::services_idle(idle.join(","), format!("{services} {}", listed(&idle)), first));
-    }
-
-    if tables.services().any(|service| service.prefer_local) {
-        let old_members = state.node.members_before(Release::WITH_PREFER_LOCAL);
-        if !old_members.is_empty() {
-            problems.push(codes::prefer_local_unknown(listed(old_members)));
-        }
     }
 
     for service in tables.services() {

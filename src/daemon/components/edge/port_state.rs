@@ -46,7 +46,7 @@ impl EdgeSupervisor {
         // The report also lists the host's addresses, with these two first. They can differ behind NAT.
         let mut report = report_of_addresses(own_addresses, advertised_ip, underlay_ip);
         report.is_engines = self.is_forwarded_by_rootless_engine(&port_states);
-        report.open_in_docker = Some(self.open_in_docker(&report.addresses, port, protocol));
+        report.open_in_docker = self.open_in_docker(&report.addresses, port, protocol);
         self.add_open_addresses_or_cause(&mut report, port, protocol, &port_states);
         Ok(report)
     }

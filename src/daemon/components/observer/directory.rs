@@ -18,7 +18,6 @@ use vxmesh_controlplane::tables::{
 };
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::connections::LocalEndpointKey;
-use vxmesh_datapath::core::release::Release;
 use vxmesh_datapath::wire::vxlan::Vni;
 
 use super::named::{NamedParty, bare};
@@ -59,8 +58,8 @@ pub(super) struct NameSnapshot {
     /// This host's name.
     here: String,
     own_namespace: Option<NamespaceId>,
-    /// The name of the node at each VTEP, and whether it reports connections.
-    nodes: HashMap<IpAddr, (String, bool)>,
+    /// The name of the node at each VTEP.
+    nodes: HashMap<IpAddr, String>,
     services: HashMap<Id, String>,
     labels: EndpointLabels,
     subnets: Vec<(IpNet, Vni)>,
@@ -101,9 +100,7 @@ impl NameSnapshot {
             let Some(member) = replica.node(&id) else { continue };
             let party = bare(PartyKind::Host, member.name.clone());
             self.places.insert(PartyKey::Host(member.vtep), Arc::new(NamedParty::of(party, false)));
-
-            let reports_connections = Release::of(&member.program) > Release::FIRST;
-            self.nodes.insert(member.vtep, (member.name.clone(), reports_connections));
+            self.nodes.insert(member.vtep, member.name.clone());
         }
 
         // `host:PORT` opens all of this host's addresses, not only its VTEP.
@@ -170,16 +167,17 @@ impl NameSnapshot {
     }
 
     fn container(&self, endpoint: &EndpointRecord, network: &str) -> NamedParty {
-        let (node_name, is_watched) = match endpoint.holder {
-            EndpointLocation::Here => (self.here.clone(), true),
-            EndpointLocation::Vtep(vtep) => self.nodes.get(&vtep).cloned().unwrap_or_default(),
+        let node_name = match endpoint.holder {
+            EndpointLocation::Here => Some(&self.here),
+            EndpointLocation::Vtep(vtep) => self.nodes.get(&vtep),
         };
+        let is_watched = node_name.is_some();
         let party = Party {
             kind: PartyKind::Container,
             name: endpoint.name.clone(),
             id: Some(endpoint.id.to_string()),
             network: Some(network.to_owned()),
-            node_name: Some(node_name),
+            node_name: Some(node_name.cloned().unwrap_or_default()),
             service: endpoint.service.as_ref().and_then(|membership| self.services.get(&membership.service).cloned()),
         };
         NamedParty::of(party, is_watched).with_record(endpoint, self.labels.shared(&endpoint.id))

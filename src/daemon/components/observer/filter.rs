@@ -98,14 +98,15 @@ impl FlowEnd<'_> {
     }
 }
 
-/// Whether a party has a name in a way that version 0.2 knows too.
-pub(super) fn is_party_name(name: &str, party: &api::Party) -> bool {
+/// Whether `name` is that of a party, of its service or of its host, or a prefix of its id.
+fn is_party_name(name: &str, party: &api::Party) -> bool {
     let names = [Some(&party.name), party.service.as_ref(), party.node_name.as_ref()];
     names.into_iter().flatten().any(|own| own.eq_ignore_ascii_case(name))
         || name.len() >= MIN_ID_PREFIX_LEN && party.id.as_ref().is_some_and(|id| id.starts_with(name))
 }
 
-pub(super) fn is_further_name(name: &str, named: &NamedParty) -> bool {
+/// Whether `name` stands for a party, its service or its workload as DNS and the tables write them, or for an alias.
+fn is_further_name(name: &str, named: &NamedParty) -> bool {
     let network = named.party.network.as_deref().unwrap_or_default();
     let mut names = named.aliases.iter().chain(&named.workload).chain(&named.party.service).chain([&named.party.name]);
     names.any(|own| stands_for(name, own, network))

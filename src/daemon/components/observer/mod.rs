@@ -15,7 +15,6 @@
 //! | `refusals` | the texts of rules, and refusals that two hosts have seen |
 //! | `distinct_servers` | which refusals to keep if there are too many |
 //! | `fold` | merges links that are too many |
-//! | `older_hosts` | does for hosts of version 0.2 what they cannot |
 //! | `log` | the file of `--flow-log` |
 //! | `captures`, `probe_watches` | packet captures; the TAPs that `explain` watches |
 
@@ -28,7 +27,6 @@ mod fold;
 mod history;
 mod log;
 mod named;
-mod older_hosts;
 mod parties;
 mod probe_watches;
 mod refusals;
@@ -60,7 +58,6 @@ pub(in crate::daemon) use self::fold::LinkFolding;
 use self::history::TrafficHistory;
 use self::log::FlowLog;
 use self::named::NamedParty;
-pub(in crate::daemon) use self::older_hosts::OlderHosts;
 use self::parties::NamedFlow;
 pub(in crate::daemon) use self::refusals::{join_refused_flows, join_refused_links};
 use self::report_queue::ReportQueue;

@@ -15,7 +15,7 @@ use crate::api::{Party, PartyKind};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NamedParty {
     pub(super) party: Party,
-    /// Whether some node reports the connections that this party opens. Nodes of version 0.1 do not.
+    /// Whether some node reports the connections that this party opens.
     pub(super) is_watched: bool,
     /// See [`crate::api::Workloads`].
     pub(super) workload: Option<String>,
@@ -88,8 +88,7 @@ pub(super) fn timestamp(epoch: SystemTime, at: Now) -> String {
     humantime::format_rfc3339_millis((epoch + at).max(SystemTime::UNIX_EPOCH)).to_string()
 }
 
-/// `shop-web` of a container `shop-web-2` with the alias `web`. Compose and podman-compose name replicas so, and unlike
-/// labels, names are also known of hosts that run version 0.2.
+/// `shop-web` of a container `shop-web-2` with the alias `web`. Compose and podman-compose name replicas so.
 fn compose_service<'a>(name: &'a str, aliases: &[String]) -> Option<&'a str> {
     const SEPARATORS: [char; 2] = ['-', '_'];
     let (stem, replica) = name.rsplit_once(SEPARATORS)?;

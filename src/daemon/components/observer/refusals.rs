@@ -48,11 +48,6 @@ fn refusing_rule(denial: Denial, text: String) -> Arc<RefusingRule> {
 
 pub(in crate::daemon) fn join_refused_flows(flows: &mut Vec<FlowReport>) {
     let is_of_server = |report: &FlowReport| report.flow.traffic_direction == "INGRESS";
-    // Hosts up to 0.8 do not tell a rule's direction, and the client's line would not show it.
-    for report in flows.iter_mut().filter(|report| is_of_server(report)) {
-        report.refusal.ingress = report.refusal.rule.is_some();
-    }
-
     join(
         flows,
         |FlowReport { flow, .. }: &FlowReport| {

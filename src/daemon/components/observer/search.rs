@@ -84,7 +84,7 @@ impl<'a, T: Clone> FlowSearch<'a, T> {
 }
 
 /// Marks the selectors that an end has. Returns whether the view meets all conditions.
-pub(super) fn record_view(conditions: &FlowConditions, seen: &mut [bool], view: &FlowView) -> bool {
+fn record_view(conditions: &FlowConditions, seen: &mut [bool], view: &FlowView) -> bool {
     for (seen, selector) in seen.iter_mut().zip(conditions.selectors()) {
         *seen = *seen || view.ends().any(|end| end.is(selector));
     }

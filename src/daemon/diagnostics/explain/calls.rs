@@ -386,7 +386,8 @@ impl CallJudge<'_> {
 /// Whether an IPv4 call has met an IPv6 socket of which it is unknown whether it has IPV6_V6ONLY.
 fn may_listen_for_ipv6_only(server: &ObservedTarget) -> bool {
     let to = server.target.at;
-    let mut at_port = server.listeners.iter().flatten().filter(|socket| socket.at.port() == to.port());
+    let listeners = server.state.iter().flat_map(|state| &state.listeners);
+    let mut at_port = listeners.filter(|socket| socket.at.port() == to.port());
     to.is_ipv4() && at_port.any(|socket| socket.at.is_ipv6() && socket.is_v6_only.is_none())
 }
 

@@ -9,7 +9,6 @@ use vxmesh_controlplane::node::{Attachment, Sandbox};
 use vxmesh_controlplane::tables::{Id, Tables};
 use vxmesh_datapath::core::connections::{LocalEndpointKey, TapDirection};
 use vxmesh_datapath::core::probe::{MAX_PROBE_TARGETS, MAX_PROBES, ProbeFilter};
-use vxmesh_datapath::core::release::Release;
 use vxmesh_datapath::workers::CaptureQueue;
 
 use crate::api::probe::{ContainerState, InspectRequest, ProbeQuery, ProbeWatchRequest};
@@ -36,20 +35,7 @@ impl Control {
                 blocking(move || control.answer_local_probe_query(query)).await.map_err(|error| error.to_string())?;
             return serde_json::from_str(&json).map_err(|error| error.to_string());
         };
-        if let Some(why) = self.too_old_for_probes(&node) {
-            return Err(why);
-        }
         self.query_peer(&node, &PeerQuery::Probe(query)).await.map_err(|error| error.to_string())
-    }
-
-    /// If a node's release cannot watch or inspect, a sentence that names it.
-    pub(super) fn too_old_for_probes(&self, node: &NodeId) -> Option<String> {
-        let machine = &self.lock().node.machine;
-        let release = machine.release_of(node);
-        if release >= Release::WITH_PROBES {
-            return None;
-        }
-        Some(format!("host {} runs vxmesh {release}", machine.name_of(node)))
     }
 
     /// Answers a query about this host's containers and ports, in JSON. Blocks.

@@ -7,7 +7,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::tables::{Refusal, listed};
@@ -20,15 +19,14 @@ use super::policy::PolicyJudge;
 use super::publishers::{self, PortBackends};
 use super::servers;
 use super::steps::{StepKind, StepLog};
-use super::survey::{CallPath, ObservedCall, PROBE_TIMEOUT, PlannedCall, Survey, SurveyPlan};
+use super::survey::{CallPath, ObservedCall, PlannedCall, Survey, SurveyPlan};
 use crate::api::probe::{HostPort, ProbeQuery};
 use crate::api::{self, Explanation, StepResult};
 use crate::daemon::Control;
-use crate::daemon::shared::docker_bridge::{LEAVE_BRIDGE_BY_LABEL, bridged_endpoints};
+use crate::daemon::shared::docker_bridge::LEAVE_BRIDGE_BY_LABEL;
 use crate::daemon::shared::fan_out::fan_out;
 use crate::daemon::shared::policy_view::closed_to;
 use crate::host::error::Error;
-use crate::host::inspect::probe::{Probe, ProbeOutcome};
 
 const PORT_QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 /// A host is called at one address of each family.
@@ -220,37 +218,14 @@ impl IngressTrace<'_> {
         let address = address.filter(|ip| reports.iter().any(|report| report.has_address(*ip)));
         reports.retain(|report| address.is_none_or(|ip| report.has_address(ip)));
 
-        let findings = join_all(reports.iter().map(|report| self.docker_finding(report, address))).await;
         let mut steps = None;
-        for (report, found) in reports.iter().zip(findings) {
-            let Some(found) = found else { continue };
-            let steps = steps.get_or_insert_with(|| StepLog::new(&self.control.options.name));
-            steps.add(StepKind::Port, &report.host.name, StepResult::Untried, found, None);
+        for PortReport { host, state } in &reports {
+            if state.as_ref().is_ok_and(|state| is_open_in_docker(state, address)) {
+                let steps = steps.get_or_insert_with(|| StepLog::new(&self.control.options.name));
+                steps.add(StepKind::Port, &host.name, StepResult::Untried, self.docker_bypass(), None);
+            }
         }
         steps
-    }
-
-    /// The text of a host's `port` row, if Docker publishes the port there.
-    async fn docker_finding(self, PortReport { host, state }: &PortReport, wanted: Option<IpAddr>) -> Option<String> {
-        let state = state.as_ref().ok()?;
-        if state.open_in_docker.is_some() {
-            return is_open_in_docker(state, wanted).then(|| self.docker_bypass());
-        }
-
-        // An older host does not tell. If it has containers on the bridge, see whether the port is open.
-        let has_bridge = {
-            let node = &self.control.lock().node;
-            bridged_endpoints(node).iter().any(|endpoint| node.other_node_of(endpoint) == host.node)
-        };
-        if !has_bridge || self.is_behind_nat(host) {
-            return None;
-        }
-        let ip = wanted.or(host.addresses.first().copied()).filter(|ip| is_reachable_from_outside(*ip))?;
-        let via_proxy = false;
-        let probe = Probe::open(SocketAddr::new(ip, self.port), self.protocol).ok()?;
-        let (outcome, _) = probe.run(PROBE_TIMEOUT, via_proxy).await;
-        let found = || format!("a program of the host answers, or {}", self.docker_bypass());
-        matches!(outcome, ProbeOutcome::Answered(_)).then(found)
     }
 
     fn docker_bypass(self) -> String {
@@ -352,16 +327,14 @@ impl IngressTrace<'_> {
         let IngressTrace { control, port, protocol } = self;
         let query = ProbeQuery::CallBack { port, protocol, addresses: this_host?.addresses.clone() };
 
-        let peers: Vec<(NodeId, bool)> = {
+        // The best caller is not behind NAT.
+        let caller = {
             let machine = &control.lock().node.machine;
-            machine.up().into_iter().map(|peer| (peer, machine.is_hidden(&peer))).collect()
+            machine.up().into_iter().min_by_key(|peer| machine.is_hidden(peer))
         };
-        // The best caller has a release that knows the query, and is not behind NAT.
-        let caller =
-            peers.into_iter().min_by_key(|(peer, is_hidden)| (control.too_old_for_probes(peer).is_some(), *is_hidden));
 
         Some(match caller {
-            Some((peer, _)) => control.ask_about_probes(Some(peer), query).await,
+            Some(peer) => control.ask_about_probes(Some(peer), query).await,
             None => Err("there is no other host to test from".to_owned()),
         })
     }
@@ -611,7 +584,7 @@ fn callable_addresses<'a>(state: &'a HostPort, sockets: &'a [IpAddr]) -> impl It
 
 /// Whether Docker publishes the port for other hosts: at `wanted`, if the user has named an address.
 fn is_open_in_docker(state: &HostPort, wanted: Option<IpAddr>) -> bool {
-    let mut addresses = state.open_in_docker.iter().flatten();
+    let mut addresses = state.open_in_docker.iter();
     addresses.any(|ip| is_reachable_from_outside(*ip) && wanted.is_none_or(|wanted| wanted == *ip))
 }
 

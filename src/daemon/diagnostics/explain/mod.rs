@@ -75,7 +75,7 @@ impl Control {
             return self.explain_from_container(request).await;
         };
 
-        // By its id, since the backend's host might choose another one, or be too old to take a service.
+        // By its id, since the backend's host might choose another one.
         let mut explanation = self.explain_from_container(api::Explain { from, ..request }).await?;
         let step = StepKind::Source.name().to_owned();
         let row = Step { step, node_name: self.options.name.clone(), result: StepResult::Ok, found: choice };
@@ -94,22 +94,7 @@ impl Control {
         };
 
         let answer = self.query_peer(&source_node, &PeerQuery::Explain(request)).await;
-        let mut explanation: Explanation = match answer {
-            Ok(explanation) => explanation,
-            Err(why) => return Ok(self.without_source(&container, why.to_string())),
-        };
-
-        // An older vxmesh version checks less, so its explanation gets a first row that says so.
-        if let Some(host_runs_old_version) = self.too_old_for_probes(&source_node) {
-            let caveat = Step {
-                step: StepKind::Source.name().to_owned(),
-                node_name: self.lock().node.machine.name_of(&source_node),
-                result: StepResult::Untried,
-                found: format!("{host_runs_old_version}, which cannot inspect {container} and only tests one address"),
-            };
-            explanation.steps.insert(0, caveat);
-        }
-        Ok(explanation)
+        Ok(answer.unwrap_or_else(|why| self.without_source(&container, why.to_string())))
     }
 
     /// Finds the node of the container that the user has named as `from`.

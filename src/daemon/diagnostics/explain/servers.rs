@@ -62,13 +62,13 @@ impl Server<'_> {
     /// The `interface` step, which has a row only if the interface is at fault or unknown. Returns whether it is at
     /// fault.
     fn judge_interface(&self, steps: &mut StepLog) -> bool {
-        let ObservedTarget { target, state, listeners, .. } = self.observed;
+        let ObservedTarget { target, state, .. } = self.observed;
         if self.has_answered || target.at.ip().is_loopback() {
             return false;
         }
 
         let Ok(state) = state else {
-            let listener_step_says_it = target.at.port() != 0 && listeners.is_none();
+            let listener_step_says_it = target.at.port() != 0;
             if !listener_step_says_it {
                 steps.add(StepKind::Interface, &target.host, StepResult::Untried, self.why_unknown(), None);
             }
@@ -94,12 +94,12 @@ impl Server<'_> {
         if port == 0 {
             return false;
         }
-        let Some(sockets) = &self.observed.listeners else {
+        let Ok(state) = &self.observed.state else {
             steps.add(StepKind::Listener, &target.host, StepResult::Untried, self.why_unknown(), None);
             return false;
         };
 
-        let (result, found, problem) = match listener::check(name, sockets, target.at, protocol) {
+        let (result, found, problem) = match listener::check(name, &state.listeners, target.at, protocol) {
             // An answer from 127.0.0.11:53 is that of the container's DNS resolver, which needs no socket at that port.
             _ if self.has_answered && target.at == (RESOLVER_IP, 53).into() => {
                 (StepResult::Ok, format!("{} is the resolver of {name}", target.at), None)

@@ -16,9 +16,8 @@ use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::route::TraceTarget;
 use super::source::TraceSource;
-use crate::api::probe::{ContainerState, InspectRequest, ListeningSocket, ProbeQuery, ProbeWatchRequest, TapSightings};
+use crate::api::probe::{ContainerState, InspectRequest, ProbeQuery, ProbeWatchRequest, TapSightings};
 use crate::daemon::Control;
-use crate::daemon::shared::peer_query::PeerQuery;
 use crate::daemon::shared::routes_out::RoutesOut;
 use crate::host::inspect::probe::{Probe, ProbeOutcome, late_outcome};
 use crate::host::thread_pools::blocking;
@@ -96,8 +95,6 @@ pub(super) struct ObservedTarget {
     /// The errors say why nothing is known.
     pub(super) seen: Result<TapSightings, String>,
     pub(super) state: Result<ContainerState, String>,
-    /// Also known of a host of version 0.2.
-    pub(super) listeners: Option<Vec<ListeningSocket>>,
     /// The state before the calls, for UDP's counters.
     pub(super) before: Option<ContainerState>,
 }
@@ -142,7 +139,6 @@ struct Inspection {
     /// The index of the target.
     target: usize,
     state: Result<ContainerState, String>,
-    listeners: Option<Vec<ListeningSocket>>,
 }
 
 impl Survey {
@@ -176,9 +172,8 @@ impl Survey {
         let (sightings, inspections) = tokio::join!(read_sightings(control, &watches, true), survey.inspect(control));
         survey.record_all_sightings(&watches, sightings);
         survey.record_late_answers(&silent, start);
-        for Inspection { target, state, listeners } in inspections {
+        for Inspection { target, state } in inspections {
             survey.targets[target].state = state;
-            survey.targets[target].listeners = listeners;
         }
 
         if survey.calls.iter().any(|call| call.outcome == ProbeOutcome::Unreachable) {
@@ -202,7 +197,6 @@ impl Survey {
             target,
             seen: Ok(TapSightings::new()),
             state: Err(String::new()),
-            listeners: None,
             before: None,
         });
         Survey { protocol: plan.protocol, calls, targets: targets.collect(), shortage: None, routes_out: None }
@@ -428,30 +422,9 @@ impl Survey {
                 Ok(states) => states.get(place).cloned().unwrap_or(Err("its host returned no information".to_owned())),
                 Err(why) => Err(why.clone()),
             };
-            let listeners = state.as_ref().ok().map(|state| state.listeners.clone());
-            inspections.push(Inspection { target, state, listeners });
-        }
-
-        // An older vxmesh version does not know the request above, but can at least list the listening sockets.
-        if let Some(old_node) = node.filter(|node| control.too_old_for_probes(node).is_some()) {
-            self.ask_for_listeners(control, old_node, &mut inspections).await;
+            inspections.push(Inspection { target, state });
         }
         inspections
-    }
-
-    /// Fills in the listeners with the query that version 0.2 knows, one container at a time.
-    async fn ask_for_listeners(&self, control: &Arc<Control>, node: NodeId, inspections: &mut [Inspection]) {
-        for inspection in inspections {
-            let endpoint = self.targets[inspection.target].target.id;
-            let query = PeerQuery::Listeners { endpoint, protocol: self.protocol };
-            let Ok(addresses) = control.query_peer::<Option<Vec<SocketAddr>>>(&node, &query).await else {
-                // A silent host would cost a timeout for each container.
-                inspection.listeners = None;
-                return;
-            };
-            inspection.listeners =
-                addresses.map(|addresses| addresses.into_iter().map(ListeningSocket::from).collect());
-        }
     }
 }
 

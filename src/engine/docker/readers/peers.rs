@@ -15,7 +15,6 @@ use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::limits::abridge::abridge;
-use vxmesh_datapath::core::release::Release;
 
 use crate::api::container_list::{ContainerAnswer, ContainerDetails, ContainerQuery, MAX_CONTAINER_LIST_SIZE};
 use crate::daemon::Control;
@@ -47,7 +46,6 @@ pub(super) struct Peers {
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct PeerFacts {
     pub(super) name: String,
-    pub(super) release: Release,
     /// Changes with each start of its daemon, which forgets who has asked.
     pub(super) start: u64,
     /// The readers' networks on which it has endpoints, unless it is down for them.
@@ -156,7 +154,6 @@ fn hosts_on(node: &NodeState, now: Now, networks: &BTreeSet<Id>) -> BTreeMap<Nod
     for (id, network) in placements.into_set() {
         let facts = hosts.entry(id).or_insert_with(|| PeerFacts {
             name: node.machine.name_of(&id),
-            release: node.machine.release_of(&id),
             start: node.machine.replica().node(&id).map_or(0, |body| body.start),
             networks: BTreeSet::new(),
         });
@@ -169,7 +166,7 @@ fn hosts_on(node: &NodeState, now: Now, networks: &BTreeSet<Id>) -> BTreeMap<Nod
 
 impl PeerFacts {
     fn can_answer(&self) -> bool {
-        self.release >= Release::WITH_CONTAINER_LISTS && !self.networks.is_empty()
+        !self.networks.is_empty()
     }
 }
 
@@ -235,12 +232,9 @@ impl PeerList {
 
     /// None for a host that is down, which has a problem of its own.
     pub(super) fn problem(&self, now: Instant) -> Option<ActiveProblem> {
-        let PeerFacts { name, release, networks, .. } = &self.facts;
+        let PeerFacts { name, networks, .. } = &self.facts;
         if networks.is_empty() {
             return None;
-        }
-        if *release < Release::WITH_CONTAINER_LISTS {
-            return Some(codes::containers_unlisted(name, format!("it runs vxmesh {release}"), "upgrade it"));
         }
         if let Some((_, why)) = self.failure.as_ref().filter(|(since, _)| now - *since >= ANSWER_TIME_LIMIT) {
             return Some(codes::containers_unlisted(name, why, "run `vxmesh status` on that host"));

@@ -8,7 +8,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use vxmesh_controlplane::tables::Id;
-use vxmesh_datapath::core::release::Release;
 
 use super::listener::{ReaderNetworks, visible_containers};
 use super::peers::{ANSWER_TIME_LIMIT, POLL_INTERVAL, PeerFacts, PeerList, RemoteContainer, RemoteEndpoint};
@@ -194,14 +193,14 @@ fn a_remote_container_has_only_shared_networks_and_replaces_no_local_one() {
     assert_eq!(view.inspect("wiki").unwrap()["NetworkSettings"]["Networks"], json!({ "shop_proxy": expected }));
 }
 
-fn facts(release: &str) -> PeerFacts {
-    PeerFacts { name: "host-b".into(), release: Release::of(release), start: 1, networks: [PROXY].into() }
+fn facts() -> PeerFacts {
+    PeerFacts { name: "host-b".into(), start: 1, networks: [PROXY].into() }
 }
 
 #[test]
 fn a_refusal_keeps_the_old_list_and_becomes_a_problem_if_it_lasts() {
     let start = Instant::now();
-    let mut list = PeerList::new(facts("0.10.0"), start);
+    let mut list = PeerList::new(facts(), start);
     let networks = list.begin_query(start).unwrap().networks;
     assert!(!list.has_answered() && list.begin_query(start).is_none());
     let listed = ContainerList { digest: 7, containers: Vec::new(), left_out: 0 };
@@ -209,7 +208,7 @@ fn a_refusal_keeps_the_old_list_and_becomes_a_problem_if_it_lasts() {
     assert!(list.has_answered() && list.begin_query(start + POLL_INTERVAL / 2).is_none());
 
     // The host's daemon restarts, and has forgotten who asked.
-    list.update_facts(PeerFacts { start: 2, ..facts("0.10.0") }, start);
+    list.update_facts(PeerFacts { start: 2, ..facts() }, start);
     for now in [start, start + Duration::from_secs(1), start + ANSWER_TIME_LIMIT] {
         assert_eq!(list.begin_query(now).unwrap().known, Some(7));
         list.end_query(networks.clone(), Ok(ContainerAnswer::NotReady), now);
@@ -221,15 +220,18 @@ fn a_refusal_keeps_the_old_list_and_becomes_a_problem_if_it_lasts() {
 }
 
 #[test]
-fn an_older_host_is_a_problem_and_nobody_waits_for_it_or_for_one_that_is_down() {
+fn nobody_waits_for_a_host_that_is_down() {
     let now = Instant::now();
-    for (facts, is_problem) in [(facts("0.9.0"), true), (PeerFacts { networks: [].into(), ..facts("0.9.0") }, false)] {
-        let mut list = PeerList::new(facts, now);
-        assert!(list.has_answered() && list.begin_query(now).is_none());
-        assert_eq!(list.problem(now).is_some_and(|it| it.what.contains("it runs vxmesh 0.9")), is_problem);
-    }
+    let mut list = PeerList::new(PeerFacts { networks: [].into(), ..facts() }, now);
 
-    let mut list = PeerList::new(facts("0.10.0"), now);
+    assert!(list.has_answered() && list.begin_query(now).is_none());
+    assert_eq!(list.problem(now), None);
+}
+
+#[test]
+fn a_list_that_leaves_containers_out_is_a_problem() {
+    let now = Instant::now();
+    let mut list = PeerList::new(facts(), now);
     let listed = ContainerList { digest: 7, containers: Vec::new(), left_out: 3 };
     list.end_query([PROXY].into(), Ok(ContainerAnswer::Listed(listed)), now);
     assert!(list.problem(now).unwrap().what.contains("the largest 3"));

@@ -110,9 +110,6 @@ problems! {
     "service" {
         Cluster services_idle[services](names, first) => "no backend is ready for {names}"
             Do "run `vxmesh service ps {first}` for details";
-        Cluster prefer_local_unknown(nodes) => "prefer-local is ignored on {nodes}"
-            Because "the vxmesh version there is too old"
-            Do "upgrade vxmesh";
         Host port_opened_by_docker[service](ports, settings) =>
             "clients of {ports} bypass the {settings} of service {service}"
             Because "Docker opens that port itself"
