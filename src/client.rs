@@ -160,10 +160,9 @@ impl Client {
         self.call(Method::DELETE, path, Bytes::new()).map(drop)
     }
 
-    /// As [`Client::delete`], and decodes the response. An older daemon may send none.
-    fn delete_with_answer<T: DeserializeOwned + Default>(&self, path: &str) -> anyhow::Result<T> {
-        let body = self.call(Method::DELETE, path, Bytes::new())?;
-        if body.is_empty() { Ok(T::default()) } else { self.decode(&body) }
+    /// As [`Client::delete`], and decodes the response.
+    fn delete_with_answer<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
+        self.decode(&self.call(Method::DELETE, path, Bytes::new())?)
     }
 
     /// As [`Client::delete`], with the timeout extended by `patience`. Use it to detach a backend that drains.
@@ -219,7 +218,7 @@ impl Client {
             bail!("the daemon answered {what} with {status}: check that its version matches this program's");
         };
 
-        let code = code.unwrap_or_else(|| code_of_older_daemon(status, &error.message));
+        let code = code.unwrap_or_else(|| ErrorCode::of_status(status.as_u16()));
         // If the daemon does not know the request and runs another version, the error says so, with that version.
         if code == ErrorCode::UnknownRequest
             && let Some(daemon_version) = self.other_version()
@@ -350,15 +349,6 @@ pub fn encode(text: &str) -> String {
         }
         _ => out + &format!("%{byte:02X}"),
     })
-}
-
-/// Daemons before version 0.5 send no code. Their words no longer change.
-fn code_of_older_daemon(status: StatusCode, message: &str) -> ErrorCode {
-    match status {
-        StatusCode::NOT_FOUND if message.starts_with("there is nothing at ") => ErrorCode::UnknownRequest,
-        StatusCode::BAD_REQUEST => ErrorCode::of_serde_error(message),
-        _ => ErrorCode::of_status(status.as_u16()),
-    }
 }
 
 #[cfg(test)]

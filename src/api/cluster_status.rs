@@ -21,12 +21,12 @@ const ANSWER_FRAME_BYTES: usize = 64;
 pub struct ClusterStatus {
     /// The names of the hosts that reported their problems, starting with this one.
     pub checked: Vec<String>,
-    /// The ids of `checked`, in the same order. Absent before version 0.7.
+    /// The ids of `checked`, in the same order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checked_ids: Vec<String>,
     /// The names of the other hosts. A problem or a note says why.
     pub unchecked: Vec<String>,
-    /// The ids of `unchecked`, in the same order. Absent before version 0.7.
+    /// The ids of `unchecked`, in the same order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unchecked_ids: Vec<String>,
     /// Each problem once, however many hosts report it.
@@ -45,7 +45,7 @@ pub struct ClusterProblem {
     pub details: ProblemDetails,
     /// The names of the hosts that report it. "This host" in its texts means each of them.
     pub hosts: Vec<String>,
-    /// The ids of `hosts`, in the same order. Absent before version 0.7.
+    /// The ids of `hosts`, in the same order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ids: Vec<String>,
 }
@@ -54,15 +54,13 @@ pub struct ClusterProblem {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct ClusterHost {
     pub(crate) name: String,
-    /// Empty if the daemon is too old to give it.
     pub(crate) id: String,
 }
 
 impl ClusterHost {
     /// Pairs a list of names with its list of ids.
     pub(crate) fn zip(names: &[String], ids: &[String]) -> Vec<ClusterHost> {
-        let mut ids = ids.iter().cloned();
-        names.iter().map(|name| ClusterHost { name: name.clone(), id: ids.next().unwrap_or_default() }).collect()
+        names.iter().zip(ids).map(|(name, id)| ClusterHost { name: name.clone(), id: id.clone() }).collect()
     }
 }
 
@@ -161,10 +159,7 @@ impl ClusterProblem {
 /// advice depends on who gives it.
 fn cause_of(details: &ProblemDetails) -> String {
     if details.has_code("silent_") {
-        // Version 0.6 says "node c does not answer", and later ones say "host".
-        let summary = details.summary();
-        let rest = summary.strip_prefix("node ").or(summary.strip_prefix("host "));
-        return format!("silent: {}", rest.unwrap_or(summary));
+        return format!("silent: {}", details.summary());
     }
     // With the parts, so that a member cannot put its own in place of those that another one reports.
     format!("{:?}", (&details.problem.kind, &details.problem.what, &details.parts))

@@ -17,7 +17,7 @@ pub struct Unknown(pub(super) String);
 #[error("{message}")]
 #[non_exhaustive]
 pub struct Rejected {
-    /// What programs decide by. For a daemon before version 0.5, it is derived from the response.
+    /// What programs decide by.
     pub code: ErrorCode,
     /// The daemon's sentence.
     pub message: String,
@@ -52,7 +52,7 @@ impl ClientError {
         if let ClientError::Rejected(rejected) = self { Some(rejected.code) } else { None }
     }
 
-    /// Classifies the error of an untyped method. Those are released, and so keep their `anyhow` errors.
+    /// Classifies the error of an untyped method.
     pub(super) fn of(error: anyhow::Error) -> ClientError {
         error
             .downcast()

@@ -42,7 +42,6 @@ impl Client {
         request: &api::NetworkCreate,
         rules: &[api::RuleSpec],
     ) -> Result<api::Network, ClientError> {
-        // Daemons before version 0.3 lack the route for rules.
         if rules.is_empty() {
             return self.create_network(request);
         }
@@ -50,7 +49,7 @@ impl Client {
         self.post(&path(&["policy", "networks"]), &request).map_err(ClientError::of)
     }
 
-    /// As [`Client::create_network_with_rules`], with both address families. Needs a daemon of version 0.10.
+    /// As [`Client::create_network_with_rules`], with both address families.
     pub(crate) fn create_dual_stack_network(
         &self,
         request: &api::NetworkCreate,
@@ -99,7 +98,6 @@ impl Client {
 
     /// As [`Client::attach`], with labels, rules and rates that apply from the first packet.
     pub fn attach_with_policy(&self, request: &api::AttachWithPolicy) -> Result<api::Endpoint, ClientError> {
-        // Daemons before version 0.3 lack the route for rules.
         if request.is_plain() {
             return self.attach(&request.endpoint);
         }
@@ -199,7 +197,7 @@ fn detach_route(endpoint: &str, drain_seconds: Option<u32>) -> String {
     with_query(&["endpoints", endpoint], &[("drain", drain.as_deref())])
 }
 
-/// Leaves out the parameters without a value, since an older daemon refuses those that it does not know.
+/// A path with a query. Leaves out the parameters without a value.
 fn with_query(segments: &[&str], parameters: &[(&str, Option<&str>)]) -> String {
     let given = parameters.iter().filter_map(|&(name, value)| Some(format!("{name}={}", encode(value?))));
     let query = Vec::from_iter(given).join("&");
@@ -215,14 +213,14 @@ mod tests {
 
     use super::*;
 
-    /// Answers as a daemon of version 0.2 that has no networks.
+    /// Answers as a daemon of another version that has no networks, and no route for rules.
     fn answer(mut stream: &UnixStream) -> io::Result<u64> {
         let mut request = String::new();
         BufReader::new(stream).read_line(&mut request)?;
         let (status, body) = match request.split(' ').nth(1) {
-            Some("/v1/status") => (200, r#"{"version": "0.2.0"}"#),
-            Some("/v1/endpoints") => (404, r#"{"message": "there is no network"}"#),
-            _ => (404, r#"{"message": "there is nothing at this path"}"#),
+            Some("/v1/status") => (200, r#"{"version": "0.0.1"}"#),
+            Some("/v1/endpoints") => (404, r#"{"message": "there is no network", "code": "not_found"}"#),
+            _ => (404, r#"{"message": "there is nothing at this path", "code": "unknown_request"}"#),
         };
         write!(stream, "HTTP/1.1 {status} \r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
         io::copy(&mut stream, &mut io::sink())

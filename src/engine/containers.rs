@@ -11,7 +11,7 @@ use vxmesh_datapath::core::policy::Labels;
 use super::podman_labels::{self, PluginKind};
 use super::settings::EngineSettings;
 use crate::api::{self, Holder, Protocol, Sandbox};
-use crate::client::{Client, ClientError};
+use crate::client::Client;
 use crate::host::config::destination;
 use crate::host::dns::RESOLVER_IP;
 use crate::host::sandbox::interface::one_per_family;
@@ -72,42 +72,7 @@ pub(super) fn attach(
     let EngineSettings { rules, rate } = settings;
     let mut request = api::AttachWithPolicy { labels, rules, rate, ..request.into() };
     podman_labels::add(daemon, plugin, &mut request)?;
-    Ok(post_attach(daemon, request)?)
-}
-
-/// Asks the daemon to attach a container, and returns the new endpoint. An older daemon rejects routes and fields that
-/// it does not know with the error `Unknown`. Each step then drops the optional fields of one release, and tries again.
-fn post_attach(daemon: &Client, mut whole: api::AttachWithPolicy) -> Result<api::Endpoint, ClientError> {
-    if whole.host_gateway || !whole.resolvers.is_empty() {
-        match daemon.attach_with_policy(&whole) {
-            // A daemon before 0.4 lacks these two fields, so the container starts without them.
-            Err(ClientError::Unknown(_)) => {
-                whole.host_gateway = false;
-                whole.resolvers.clear();
-            }
-            done => return done,
-        }
-    }
-
-    // A plain request has nothing, such as labels or rules, that the oldest route below cannot carry.
-    if !whole.is_plain() {
-        match daemon.attach_with_policy(&whole) {
-            // Go on without the labels, since a daemon before 0.3 has no rules that could select by them. Rules and
-            // rate limits are never left out.
-            Err(ClientError::Unknown(_)) if whole.rules.is_empty() && whole.rate.is_unlimited() => {}
-            done => return done,
-        }
-    }
-
-    let mut request = whole.endpoint;
-    match daemon.attach(&request) {
-        // A 0.1 daemon refuses the unknown field `origin`.
-        Err(ClientError::Unknown(_)) if request.origin.is_some() => {
-            request.origin = None;
-            daemon.attach(&request)
-        }
-        done => done,
-    }
+    Ok(daemon.attach_with_policy(&request)?)
 }
 
 /// Whether an endpoint is this interface of a container.

@@ -18,7 +18,7 @@ use super::background;
 use super::child::{CaughtSignals, exit_as};
 use super::relay::Relays;
 use super::summary;
-use crate::api::{self, ConnectionBacklog};
+use crate::api::ConnectionBacklog;
 use crate::client::{Client, path};
 use crate::host::sandbox::netns::Namespace;
 use crate::host::sandbox::sockets::{ProcSocket, tcp_with_queues_here};
@@ -47,7 +47,6 @@ pub(super) struct Drain<'a> {
     pub(super) relays: &'a Relays,
     pub(super) client: &'a Arc<Client>,
     pub(super) endpoint: &'a str,
-    pub(super) uses_host_daemon: bool,
     /// Whether a signal has killed the command, or has asked it to exit.
     pub(super) is_interrupted: bool,
     pub(super) has_command_failed: bool,
@@ -138,9 +137,9 @@ impl Drain<'_> {
 
         // Another thread asks the daemon. If that hangs, this one would hold back all signals until the call times out.
         let (sender, answer) = mpsc::channel();
-        let (client, endpoint, uses_host_daemon) =
-            (self.client.clone(), self.endpoint.to_owned(), self.uses_host_daemon);
-        background::spawn(move || _ = sender.send(backlogs_in_edge(&client, &endpoint, uses_host_daemon)))?;
+        let client = self.client.clone();
+        let flush = path(&["endpoints", self.endpoint, "flush"]);
+        background::spawn(move || _ = sender.send(client.ask::<Vec<ConnectionBacklog>>(&flush)))?;
         let mut timeout = DAEMON_HANG_TIMEOUT;
         let in_edge = loop {
             match answer.recv_timeout(timeout) {
@@ -165,18 +164,6 @@ impl Drain<'_> {
             "the transfer stalled, so check the server, the network and what has arrived"
         }
     }
-}
-
-fn backlogs_in_edge(client: &Client, endpoint: &str, uses_host_daemon: bool) -> anyhow::Result<Vec<ConnectionBacklog>> {
-    let flushed = client.ask(&path(&["endpoints", endpoint, "flush"]));
-    if flushed.is_ok() || !uses_host_daemon {
-        return flushed;
-    }
-
-    // A daemon or an edge process before 0.7 does not report backlogs, so any open connection may have one.
-    let list: api::FlowList = client.get(&format!("{}?from={endpoint}&protocol=tcp", path(&["flows"])))?;
-    let open = list.flows.iter().filter(|report| report.flow.open);
-    Ok(open.map(|report| ConnectionBacklog { peer: (report.flow.ip.destination, 0).into(), bytes: 0 }).collect())
 }
 
 fn is_small(backlog: &ConnectionBacklog) -> bool {

@@ -66,12 +66,6 @@ impl CommandEndpoint {
         if *hosts == api::StaticHosts::default() {
             return Ok(());
         }
-        match self.client.tell(&path(&["endpoints", &self.id, "hosts"]), hosts) {
-            // A host's daemon before 0.7 refuses a request with aliases.
-            Err(_) if !hosts.aliases.is_empty() => {
-                self.register_static_hosts(&api::StaticHosts { names: hosts.names.clone(), ..Default::default() })
-            }
-            result => result,
-        }
+        self.client.tell(&path(&["endpoints", &self.id, "hosts"]), hosts)
     }
 }

@@ -228,7 +228,6 @@ impl RunArgs {
             relays,
             client,
             endpoint: &endpoint.id,
-            uses_host_daemon,
             is_interrupted,
             has_command_failed: !status.success(),
         };

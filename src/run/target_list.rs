@@ -143,7 +143,7 @@ fn read_line(content: &str) -> Result<FileLine, String> {
         content.split(',').map(|it| it.trim_matches(is_padding)).filter(|it| !it.is_empty()).collect();
     let Some(first) = words.first_mut() else { return Ok(FileLine::Empty) };
 
-    // Alone or before a comma, the word is the name of a server, as it is to version 0.6.
+    // Alone or before a comma, the word is the name of a server. Users' files may have such a line.
     match first.split_once(is_padding) {
         Some((keyword, target)) if keyword.eq_ignore_ascii_case(IGNORE_KEYWORD) => {
             *first = target.trim_matches(is_padding);

@@ -147,7 +147,7 @@ fn the_daemons_sentence_is_the_users_sentence() {
 }
 
 #[test]
-fn an_error_is_judged_by_its_code_and_without_one_by_its_status_and_words() {
+fn an_error_is_judged_by_its_code_and_without_one_by_its_status() {
     use vxmesh::api::ErrorCode;
     use vxmesh::client::{Client, Rejected};
 
@@ -155,8 +155,6 @@ fn an_error_is_judged_by_its_code_and_without_one_by_its_status_and_words() {
         (404, json!({"message": "there is nothing at all", "code": "not_found"}), ErrorCode::NotFound),
         (404, json!({"message": "other words", "code": "unknown_request"}), ErrorCode::UnknownRequest),
         (409, json!({"message": "no", "code": "of_a_later_version"}), ErrorCode::Later),
-        (404, json!({"message": "there is nothing at /v1/x"}), ErrorCode::UnknownRequest),
-        (400, json!({"message": "unknown field `x`"}), ErrorCode::UnknownRequest),
         (409, json!({"message": "no"}), ErrorCode::Conflict),
     ] {
         let daemon = FakeDaemon::start([(status, body.clone())]);

@@ -32,29 +32,13 @@ fn ipv6_adds_a_subnet_of_its_own() {
 }
 
 #[test]
-fn ipv6_takes_two_steps_with_an_older_daemon() {
-    // Version 0.2 lacks the route, and 0.9 the field.
-    for (status, message) in [(404, "there is nothing at /v1/policy/networks"), (400, "unknown field `ipv6`")] {
-        let (refusal, version) = ((status, json!({ "message": message })), (200, json!({ "version": "0.2.0" })));
-        let daemon = FakeDaemon::start([refusal, version, (201, network("web")), (200, network("web"))]);
-        ok(&run_at(&daemon, &["network", "create", "--ipv6", "web"]));
-
-        let requests = daemon.requests();
-        assert_eq!(requests[2].body, json!({"name": "web"}));
-        assert_eq!(requests[3].body, json!({"subnets_add": ["fd01:2345:6789:abcd::/64"]}));
-    }
-}
-
-#[test]
-fn connect_takes_the_next_interface() {
+fn connect_leaves_the_interfaces_name_to_the_daemon() {
     let line = "network connect --alias db --ip6 fd00::7 blue box1";
-    let (_, requests) = ask(line, [json!([on_eth0()]), on_eth0()]);
-    assert_eq!(requests[0].line, "GET /v1/endpoints?netns=box1&here=true");
+    let (_, requests) = ask(line, [on_eth0()]);
     let expected = json!({
-        "network": "blue", "sandbox": {"netns": "box1"}, "ifname": "eth1",
-        "ips": ["fd00::7"], "aliases": ["db"],
+        "network": "blue", "sandbox": {"netns": "box1"}, "ips": ["fd00::7"], "aliases": ["db"],
     });
-    assert_eq!(requests[1].body, expected);
+    assert_eq!(requests[0].body, expected);
 }
 
 #[test]

@@ -4,10 +4,9 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::ensure;
 use clap::Args;
-use vxmesh_controlplane::node::interface_exists;
 
 use super::{attach, detach};
-use crate::api::{self, EndpointFilter, Holder, Sandbox};
+use crate::api::{self, EndpointFilter, Sandbox};
 use crate::cli::args::parse;
 use crate::cli::output::FormatArg;
 use crate::client::Client;
@@ -68,75 +67,43 @@ struct NetworkAndNetns {
 
 impl NetworkConnectArgs {
     /// Gives a network namespace an interface on a network, as `attach` does. Unless the user has named the interface,
-    /// it gets a free `ethN`.
+    /// the daemon chooses a free `ethN`.
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
         let NetworkAndNetns { network, netns } = self.target;
         let request = api::Attach {
             network,
-            sandbox: Sandbox::Netns(netns.clone()),
+            sandbox: Sandbox::Netns(netns),
             ifname: self.ifname,
             ips: self.ip.into_iter().chain(self.ip6.map(IpAddr::V6)).collect(),
             aliases: self.alias,
             ..Default::default()
         };
-        if request.ifname.is_some() {
-            return attach::send(client, &request.into(), &self.output);
-        }
-
-        // Daemons before version 0.3 take eth0 unless they are told a name.
-        let mut taken: Vec<String> = local_endpoints(client, None, &netns)?.into_iter().filter_map(ifname_of).collect();
-        loop {
-            let ifname = free_ifname(&taken);
-            let named = api::Attach { ifname: Some(ifname.clone()), ..request.clone() };
-            match attach::send(client, &named.into(), &self.output) {
-                // Only the daemon sees the interfaces that others have made there.
-                Err(error) if is_interface_exists(&error.to_string(), &ifname) => taken.push(ifname),
-                result => return result,
-            }
-        }
+        attach::send(client, &request.into(), &self.output)
     }
 }
 
 impl NetworkDisconnectArgs {
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
         let NetworkAndNetns { network, netns } = self.target;
-        let found = local_endpoints(client, Some(network.clone()), &netns)?;
+        let filter =
+            EndpointFilter { network: Some(network.clone()), netns: Some(netns.clone()), here: true, away: false };
+        let found = client.endpoints(&filter)?;
         ensure!(!found.is_empty(), "{netns} is not connected to network {network}: see `vxmesh endpoint ls --here`");
+
         let references: Vec<_> = found.into_iter().map(|endpoint| (endpoint.name, endpoint.id)).collect();
         let drain_seconds = if self.force { Some(0) } else { None };
         detach::send(client, &references, drain_seconds, &self.output)
     }
 }
 
-fn local_endpoints(client: &Client, network: Option<String>, netns: &str) -> anyhow::Result<Vec<api::Endpoint>> {
-    let netns = Some(netns.to_owned());
-    Ok(client.endpoints(&EndpointFilter { network, netns, here: true, away: false })?)
-}
-
-fn ifname_of(endpoint: api::Endpoint) -> Option<String> {
-    if let Holder::Local { ifname, .. } = endpoint.holder { Some(ifname) } else { None }
-}
-
-fn free_ifname(taken: &[String]) -> String {
-    (0..=taken.len()).map(|n| format!("eth{n}")).find(|name| !taken.contains(name)).unwrap_or_default()
-}
-
-/// Whether a daemon's error says that this name is taken. No released daemon has a code for that alone.
-fn is_interface_exists(error: &str, ifname: &str) -> bool {
-    let before_0_7 = format!("the sandbox has an interface {ifname} already: choose another name with --ifname");
-    error == interface_exists(ifname).to_string() || error == before_0_7
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use vxmesh_controlplane::node::interface_exists;
 
+    /// `network connect` of 0.10 chooses the name itself, and tries the next one after exactly this sentence.
     #[test]
-    fn a_taken_name_is_recognized_from_each_release_and_reported_as_0_7_expects() {
-        let of_0_6 = "the sandbox has an interface eth0 already: choose another name with --ifname";
-        let of_0_7 = "the sandbox already has an interface eth0: choose another name with --ifname";
-
-        assert!(is_interface_exists(of_0_6, "eth0") && is_interface_exists(of_0_7, "eth0"));
-        assert_eq!(interface_exists("eth0").to_string(), of_0_7);
+    fn a_taken_interface_name_is_reported_as_the_client_of_0_10_expects() {
+        let expected = "the sandbox already has an interface eth0: choose another name with --ifname";
+        assert_eq!(interface_exists("eth0").to_string(), expected);
     }
 }

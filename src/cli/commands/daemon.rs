@@ -129,7 +129,7 @@ impl ConfigSources {
             )),
             Err(why) => why,
         };
-        // A node without containers needs no privileges, and earlier versions ran one with these options.
+        // A node without containers needs no privileges, and one of these options asks for such a node.
         if self.flags.data_dir.is_some() || self.config.is_some() { Ok(()) } else { Err(why) }
     }
 

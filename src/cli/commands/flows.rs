@@ -7,7 +7,6 @@ use clap::Args;
 use serde_json::Value;
 
 use super::flow_table::{EndCell, FlowRow, FlowTable};
-use crate::api::conditions::FlowConditions;
 use crate::api::{self, DnsQuery, FlowQuery, FlowReport, ListCoverage, MOST_FLOWS, PartyKind, RefusingRule, Verdict};
 use crate::cli::args::parse;
 use crate::cli::output::container_names::ContainerNames;
@@ -82,8 +81,6 @@ impl FlowsArgs {
     /// Prints the matching connections or queries. With `--follow`, polls for newer ones until stdout is closed.
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
         let mut query = self.query(client);
-        // Check the conditions here: a daemon of version 0.2 would answer with an empty list.
-        FlowConditions::new(&query).map_err(anyhow::Error::msg)?;
 
         let width = terminal_size().map(|(width, _)| width);
         let mut table = if self.dns { FlowTable::of_queries(width) } else { FlowTable::of_connections(width) };

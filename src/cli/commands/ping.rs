@@ -9,8 +9,7 @@ use vxmesh_controlplane::tables::shell_word;
 use crate::api::{self, EndpointPing, ErrorCode, Holder};
 use crate::cli::args::container;
 use crate::cli::output::{self, FormatArg};
-use crate::client::{Client, Unknown, path};
-use crate::host::net::ping::ping;
+use crate::client::{Client, path};
 
 /// Test the control and data paths to another host or container
 ///
@@ -85,30 +84,12 @@ fn ping_endpoint(client: &Client, endpoint: &api::Endpoint) -> anyhow::Result<Pi
         return Ok(PingReport { node, endpoint: None });
     }
 
-    let answer = match output::with_progress("Trying", || client.get(&path(&["endpoints", &endpoint.id, "ping"]))) {
-        Err(error) if error.is::<Unknown>() => ping_from_here(endpoint)?,
-        answer => answer?,
-    };
+    let answer = output::with_progress("Trying", || client.get(&path(&["endpoints", &endpoint.id, "ping"])))?;
     Ok(PingReport { node, endpoint: Some(answer) })
 }
 
 fn ping_node(client: &Client, node: &str) -> anyhow::Result<api::PingDetails> {
     output::with_progress("Trying", || client.get(&path(&["nodes", node, "ping"])))
-}
-
-/// Pings an endpoint where this command runs. Daemons of version 0.1 do not ping.
-fn ping_from_here(endpoint: &api::Endpoint) -> anyhow::Result<EndpointPing> {
-    let address = endpoint.addresses.first().context("the endpoint has no address")?.addr();
-    // Without a gateway the network is internal.
-    let tried = !endpoint.gateways.is_empty();
-    let mut round_trip = None;
-    if tried {
-        let time = ping(address).context("cannot ping the container: run this as root")?;
-        round_trip = time.map(|t| t.as_micros().try_into().unwrap_or(0));
-    }
-    let round_trip_microseconds = round_trip;
-    let name = endpoint.name.clone();
-    Ok(EndpointPing { name, address, tried, round_trip, round_trip_microseconds })
 }
 
 fn rows(found: &PingReport) -> Vec<Vec<String>> {

@@ -115,15 +115,13 @@ fn with_host_names(details: &ProblemDetails, reporters: &[String]) -> ProblemDet
         [only] => (format!("host {only}"), format!("host {only}'s")),
         _ => ("each of these hosts".to_owned(), "each host's".to_owned()),
     };
-    let mut phrases = vec![
+    let phrases = [
         ("this host's".to_owned(), possessive),
         ("this host".to_owned(), host.clone()),
         ("this daemon".to_owned(), format!("the daemon on {host}")),
         ("from here".to_owned(), format!("from {host}")),
         ("here".to_owned(), format!("on {host}")),
     ];
-    // Version 0.6 says "node".
-    phrases.extend(peer_name(details).map(|peer| (format!("node {peer}"), format!("host {peer}"))));
 
     let mut named = details.clone();
     named.edit_texts(|text| replace_phrases(text, &phrases));
@@ -219,13 +217,6 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_found_by_name_if_the_daemon_gives_no_ids() {
-        let problem = json!({"code": "disk_full", "what": "", "seconds": 0, "hosts": ["b"]});
-        let view = parse(json!({"checked": ["a", "b"], "unchecked": [], "problems": [problem], "notes": []}));
-        assert_eq!(counts(&view), [0, 1]);
-    }
-
-    #[test]
     fn texts_say_which_host_they_mean() {
         for (reporters, text, expected) in [
             (&[1][..], "port 80 is closed on this host", "port 80 is closed on host a"),
@@ -235,7 +226,6 @@ mod tests {
             (&[1], "run `echo here now` here, not there", "run `echo here now` on host a, not there"),
             (&[1], "restart this daemon (seen from here)", "restart the daemon on host a (seen from host a)"),
             (&[1], "here.example.com is not this hostname…", "here.example.com is not this hostname…"),
-            (&[1], "node c does not answer", "host c does not answer"),
         ] {
             let view = view_of("path_slow", "node", "c", text, reporters);
             assert_eq!(view.problems[0].details.summary(), expected);

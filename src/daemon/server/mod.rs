@@ -297,7 +297,7 @@ async fn create_service(State(control): ControlState, Json(request): Json<api::S
     answer(StatusCode::CREATED, move || control.add_service(&request)).await
 }
 
-/// Released clients expect status 204, so only those that ask get a body.
+/// The response is 204 unless the client asks for the notes.
 #[derive(Deserialize)]
 struct RemovalParams {
     #[serde(default)]
@@ -388,7 +388,6 @@ async fn ping(State(control): ControlState, Path(node): Path<String>) -> ApiResu
 }
 
 async fn unknown_path(uri: Uri) -> ErrorResponse {
-    // Clients before version 0.5 know an unknown route by the start of this sentence.
     let message = format!("there is nothing at {}: see GET /v1/status", uri.path());
     ErrorResponse { status: StatusCode::NOT_FOUND, code: api::ErrorCode::UnknownRequest, message }
 }

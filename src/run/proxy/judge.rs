@@ -109,11 +109,8 @@ impl ProxyJudge {
 
     /// Waits for a slow resolver only if the server would be refused without it, as under a rule `DOMAIN@SUBNET`.
     fn ask_daemon(&self, target: &str) -> anyhow::Result<PolicyDecision> {
-        match self.endpoint.check(target, Some(QUICK_LOOKUP_TIMEOUT_MS)) {
-            Ok(decision) if decision.allowed || decision.address.is_some() => Ok(decision),
-            // After an error too: a host's daemon before 0.6 refuses the timeout.
-            _ => self.endpoint.check(target, None),
-        }
+        let quick = self.endpoint.check(target, Some(QUICK_LOOKUP_TIMEOUT_MS))?;
+        if quick.allowed || quick.address.is_some() { Ok(quick) } else { self.endpoint.check(target, None) }
     }
 
     /// The server as rules write it.

@@ -118,8 +118,7 @@ struct CaptureReader<'a> {
     wanted: u64,
 }
 
-/// Turns the user's options into those of a request. Returns `None` for the defaults, since an older daemon rejects a
-/// request with options.
+/// Turns the user's options into those of a request. Returns `None` for the defaults.
 fn options_for_daemon(of_user: CaptureOptions) -> Option<CaptureOptions> {
     // Names and verdicts need a frame's headers, so these are fetched even if the user's snap length is shorter.
     let snap_length = of_user.snap_length.map(|bytes| bytes.max(MIN_FETCHED_LEN));

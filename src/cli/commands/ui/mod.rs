@@ -23,7 +23,7 @@ use crate::api;
 use crate::cli::output;
 use crate::cli::output::cluster_view::ClusterView;
 use crate::cli::output::container_names::ContainerNames;
-use crate::client::{Client, ClientError, Unknown, encode, path};
+use crate::client::{Client, encode, path};
 use crate::host::http::tcp::{self, HttpResponse};
 
 /// The files of the page, by name.
@@ -72,8 +72,8 @@ pub(in crate::cli) struct UiArgs {
 
 impl UiArgs {
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
-        // Fail in the terminal, not in the browser, if the daemon is down or too old to report traffic.
-        client.get::<api::Traffic>(&path(&["traffic"]))?;
+        // Fail in the terminal, not in the browser, if the daemon is down.
+        client.status()?;
 
         let port = self.port.unwrap_or_default();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
@@ -122,8 +122,7 @@ struct WebUiState {
     nodes: Box<RawValue>,
     networks: Box<RawValue>,
     services: Box<RawValue>,
-    /// `None` if the daemon is too old for rules.
-    policy: Option<Box<RawValue>>,
+    policy: Box<RawValue>,
     traffic: Box<RawValue>,
     container_names: ContainerNames,
 }
@@ -193,11 +192,8 @@ impl WebUi {
     /// `focus` lists the workloads whose links the daemon should keep apart if there are too many.
     fn state(&self, focus: &str) -> anyhow::Result<WebUiState> {
         let client = Client::new(self.socket.clone())?;
-        let api::StatusWithCodes { details: api::StatusDetails { status, .. }, problems } = client.status()?;
-        let of_cluster = match client.cluster_status() {
-            Err(ClientError::Unknown(_)) => of_one_host(&status.name, problems),
-            answer => answer?,
-        };
+        let status = client.status()?.details.status;
+        let of_cluster = client.cluster_status()?;
         let query = if focus.is_empty() { String::new() } else { format!("?focus={}", encode(focus)) };
         let traffic: Box<RawValue> = client.get(&format!("{}{query}", path(&["traffic"])))?;
         let ReportedContainers { containers } = serde_json::from_str(traffic.get())?;
@@ -208,7 +204,7 @@ impl WebUi {
             nodes: client.get(&path(&["nodes"]))?,
             networks: client.get(&path(&["networks"]))?,
             services: client.get(&path(&["services"]))?,
-            policy: if_known(client.get(&path(&["policy"])))?,
+            policy: client.get(&path(&["policy"]))?,
             traffic,
             container_names: ContainerNames::of(&client, containers.iter().map(|party| party.name.as_str())),
         })
@@ -218,22 +214,6 @@ impl WebUi {
         let question = api::Explain { from: from.to_owned(), to: to.to_owned() };
         Client::new(self.socket.clone())?.post(&path(&["explain"]), &question)
     }
-}
-
-/// `None` if the daemon is too old for the route.
-fn if_known<T>(answer: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
-    match answer {
-        Err(error) if error.is::<Unknown>() => Ok(None),
-        answer => answer.map(Some),
-    }
-}
-
-/// The cluster's status as far as a daemon knows it that cannot ask the other hosts.
-fn of_one_host(name: &str, problems: Vec<api::ProblemDetails>) -> api::ClusterStatus {
-    let host = api::ClusterHost { name: name.to_owned(), id: String::new() };
-    let mut status = api::ClusterStatus::merge(vec![(host, api::HostProblems::bounded(problems))]);
-    status.notes.push("other hosts were not checked because the daemon is too old to query them".to_owned());
-    status
 }
 
 fn file(name: &str) -> HttpResponse {

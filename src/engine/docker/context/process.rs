@@ -5,7 +5,6 @@
 
 use std::io;
 use std::os::fd::AsFd;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,9 +60,8 @@ async fn serve(daemons: Socket) -> io::Result<()> {
         };
         let Some(line) = next else { break };
 
-        // The new daemon now shares the clients' listener. Accept no client until its setup has come: after a downgrade
-        // to 0.5, the daemon sends none, and accepts the clients itself.
-        announce(DaemonPresence::Listening(listeners.context_path.clone()));
+        // The new daemon is about to send its setup, so the calls of connected clients wait for it as in a restart.
+        announce(DaemonPresence::AwaySince(Instant::now()));
         if let Some(setup) = line.next_setup().await {
             apply(setup, &routing);
             listeners.serve_with_daemon(line, &routing).await;
@@ -84,8 +82,6 @@ fn apply(setup: ContextSetup, routing: &watch::Sender<Routing>) {
 struct ContextListeners {
     daemons: UnixDatagram,
     clients: UnixListener,
-    /// Where `clients` listens.
-    context_path: PathBuf,
     files: [SocketFile; 2],
 }
 
@@ -93,10 +89,9 @@ impl ContextListeners {
     fn new(daemons: Socket, clients: std::os::unix::net::UnixListener) -> io::Result<ContextListeners> {
         clients.set_nonblocking(true)?;
 
-        let context_path = path_of(&clients)?;
-        let files = [SocketFile::adopt(&context_path), SocketFile::adopt(&path_of(&daemons)?)];
+        let files = [SocketFile::adopt(&path_of(&clients)?), SocketFile::adopt(&path_of(&daemons)?)];
         let clients = UnixListener::from_std(clients)?;
-        Ok(ContextListeners { daemons: register(daemons)?, clients, context_path, files })
+        Ok(ContextListeners { daemons: register(daemons)?, clients, files })
     }
 
     /// Accepts clients until this daemon ends.

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,8 +40,6 @@ pub(crate) struct Routing {
 #[derive(Clone)]
 pub(crate) enum DaemonPresence {
     Connected(Arc<ContextLine>),
-    /// A daemon has the listener at this path, and has sent no setup. That of 0.5 never does: it accepts clients.
-    Listening(PathBuf),
     AwaySince(Instant),
     /// No daemon will come, and the process ends with its last client.
     Dismissed,
@@ -145,8 +143,6 @@ impl ContextClient {
             let daemon = self.routing.borrow().daemon.clone();
             let stream = match daemon {
                 DaemonPresence::Connected(line) => line.offer_call().await.ok(),
-                // If that daemon sends a setup after all, this process accepts its own connection, and routes the call.
-                DaemonPresence::Listening(path) => UnixStream::connect(path).await.ok(),
                 DaemonPresence::AwaySince(end) if end.elapsed() < DAEMON_RESTART_TIMEOUT => None,
                 DaemonPresence::AwaySince(_) | DaemonPresence::Dismissed => return None,
             };

@@ -141,7 +141,7 @@ export interface State {
   encrypted_networks: string[];
   nodes: Host[];
   networks: NetworkDetails[];
-  policy: Policy | null;
+  policy: Policy;
   services: Service[];
   traffic: {
     containers: EndpointTraffic[];

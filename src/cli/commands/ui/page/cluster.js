@@ -55,8 +55,7 @@ function problemsCell(status) {
 function hostList({ nodes, status }, model, view) {
   /** @param {Host} host */
   const cells = host => {
-    // A daemon before 0.7 gives no ids.
-    const own = status.hosts.find(it => (it.id ? it.id === host.id : it.name === host.name));
+    const own = status.hosts.find(it => it.id === host.id);
     const hasNamesake = nodes.some(it => it !== host && it.name === host.name);
     return [
       html("a", { href: href(view, { filter: host.name }) }, own?.label ?? host.name),
@@ -185,7 +184,7 @@ function serviceList({ services }, model, view) {
 
 /** @param {State} state @returns {List} */
 function ruleList({ policy }) {
-  const entries = (policy?.rules ?? []).map(rule => ({
+  const entries = policy.rules.map(rule => ({
     key: rule.id,
     texts: [rule.action, ...[subjectText(rule.subject), rule.target].flatMap(text => [text, ...text.split(":")])],
     cells: () => [subjectText(rule.subject), span("", ruleText(rule), rule.dry_run && span("detail warn", " dry run"))],
