@@ -1,12 +1,11 @@
-//! What the routes of `top` and `flows` take and return. The answers have all fields of [`super::Traffic`] and
-//! [`super::Flows`], which can still read them, and add workloads, rules and DNS.
+//! What the routes of `top` and `flows` take and return.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use vxmesh_datapath::core::named;
 
-use super::traffic::{ContainerTraffic, Flow, FlowFilter, Link, MissingNode, Party};
+use super::traffic::{ContainerTraffic, Flow, Link, MissingNode, Party};
 
 /// Chooses connections or DNS queries. All conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,12 +48,6 @@ pub struct FlowQuery {
     /// open.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
-}
-
-impl From<FlowFilter> for FlowQuery {
-    fn from(FlowFilter { from, to, refused, last, after }: FlowFilter) -> FlowQuery {
-        FlowQuery { from, to, refused, last, after, ..FlowQuery::default() }
-    }
 }
 
 /// The rule that refuses a connection or a DNS query.

@@ -154,8 +154,8 @@ pub use policy::{
 pub use problem::{Problem, ProblemDetails, ProblemParts, Remedy};
 pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceDetails, ServiceNetwork};
 pub use traffic::{
-    Amounts, CalledService, ConnectionBacklog, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts,
-    Flows, Link, MOST_FLOWS, MissingNode, Party, PartyKind, Traffic, Verdict,
+    Amounts, CalledService, ConnectionBacklog, ContainerTraffic, Fate, Flow, FlowAddresses, FlowPorts, Link,
+    MOST_FLOWS, MissingNode, Party, PartyKind, Verdict,
 };
 pub use verify::{Check, PeerVerification, Verification, Verify};
 

@@ -195,24 +195,12 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/nodes/{node}/events", "Another host's events").query::<EventsQuery>().returns::<Vec<Event>>();
 }
 
-/// Adds the types that routes have only flattened into a wrapper. A generator of clients makes a class of each schema,
-/// and programs name those of released versions.
-fn add_released_schemas(schemas: &mut SchemaGenerator) {
-    schemas.subschema_for::<Error>();
-    schemas.subschema_for::<Status>();
-    schemas.subschema_for::<Ping>();
-    schemas.subschema_for::<Service>();
-    schemas.subschema_for::<ServiceCreate>();
-    schemas.subschema_for::<ServiceUpdate>();
-}
-
 /// Generates the OpenAPI description of the daemon's HTTP API, which a test compares with the file in the reference.
 fn document() -> Value {
     let settings =
         SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut api = OpenApi { schemas: settings.into_generator(), paths: json!({}) };
     add_routes(&mut api);
-    add_released_schemas(&mut api.schemas);
     let error = json!({ "application/json": { "schema": api.schemas.subschema_for::<ErrorDetails>() } });
 
     // The daemon sends each problem with its code (`StatusWithCodes`), which the schema derived from `StatusDetails`

@@ -215,43 +215,6 @@ pub struct FlowPorts {
 /// The maximum number of connections in one response.
 pub const MOST_FLOWS: usize = 3000;
 
-/// Filters a list of connections. A connection must match all conditions.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields, default)]
-pub struct FlowFilter {
-    /// The client: the name of a container, service or host, an address, or `outside`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub from: Option<String>,
-    /// The server, in the same forms as `from`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub to: Option<String>,
-    /// Only connections that were dropped, refused or unanswered.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub refused: bool,
-    /// Only the latest this many; at most, and by default, [`MOST_FLOWS`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last: Option<usize>,
-    /// A cursor: [`Flows::next`] of an earlier response. Only connections that have since ended, or have been reported
-    /// as still open.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub after: Option<String>,
-}
-
-/// Connections of all hosts.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
-pub struct Flows {
-    /// The connections, sorted by the time of their first packets.
-    pub flows: Vec<Flow>,
-    /// The number of matching connections that were omitted.
-    pub left_out: u64,
-    /// The cursor to pass as [`FlowFilter::after`].
-    pub next: String,
-    /// Hosts whose connections are not in the list.
-    pub missing: Vec<MissingNode>,
-}
-
 /// A host that did not answer the query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
@@ -260,18 +223,6 @@ pub struct MissingNode {
     pub node_name: String,
     /// Why there is no answer.
     pub reason: String,
-}
-
-/// The traffic of all hosts.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
-pub struct Traffic {
-    /// All containers, the busiest first.
-    pub containers: Vec<ContainerTraffic>,
-    /// The traffic of the last minute, the largest first.
-    pub links: Vec<Link>,
-    /// Hosts whose traffic is not in the lists.
-    pub missing: Vec<MissingNode>,
 }
 
 /// An endpoint's traffic.

@@ -36,7 +36,6 @@ use vxmesh_datapath::wire::mac::Mac;
 pub use self::gateway::HostPortRequest;
 use crate::api;
 use crate::daemon::Control;
-use crate::daemon::monitor::problem::{ProblemSource, codes};
 use crate::daemon::shared::state::random;
 use crate::host::error::Error;
 use crate::host::net::netlink::{InterfaceSetup, Netlink};
@@ -109,11 +108,6 @@ impl Control {
     /// The socket of the daemon's own API.
     pub fn api_socket(&self) -> &Path {
         &self.options.socket
-    }
-
-    /// Sets the problems between the engine and this daemon, a sentence each.
-    pub fn set_engine_problems(&self, problems: Vec<String>) {
-        self.report_problems(ProblemSource::Embedder, problems.iter().map(codes::engine_reported).collect());
     }
 
     /// Replaces the notes of `status` on Docker's containers and networks.

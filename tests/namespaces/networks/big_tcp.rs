@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use serde_json::Value;
-use vxmesh::api::Traffic;
+use vxmesh::api::TrafficReport;
 
 use support::lab::{Family, Pair};
 use support::netns::{Netns, cable};
@@ -68,8 +68,8 @@ fn streams_of_both_families_arrive_in_big_frames_and_are_counted() {
         // TCP may have sent some bytes twice.
         let plausible = BYTES..2 * BYTES;
         wait_until("the connection table has all bytes and packets", || {
-            let top: Traffic = serde_json::from_str(&pair.b.ok("top --format json")).unwrap();
-            let own = top.containers.iter().find(|it| it.container.name == db.name());
+            let top: TrafficReport = serde_json::from_str(&pair.b.ok("top --format json")).unwrap();
+            let own = top.containers.iter().map(|it| &it.traffic).find(|it| it.container.name == db.name());
             own.is_some_and(|it| {
                 let (bytes, packets) = (it.amounts.received_bytes, it.amounts.received_packets);
                 plausible.contains(&bytes) && packets >= bytes / 1410

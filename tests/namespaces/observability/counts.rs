@@ -29,9 +29,14 @@ fn agrees(lab: &EgressLab<2>, (client, server): (&Netns, &Netns), to: SocketAddr
     let flow = wait_flow(host, &filter, |flow| !flow.open && is_near(flow.amounts.sent_bytes));
     let agrees = holds_within(SHORT_WAIT, || {
         let traffic = top(host);
-        let links =
-            traffic.links.iter().filter(|link| (&link.source, &link.destination) == (&flow.source, &flow.destination));
-        let of = |name: &str| traffic.containers.iter().find(|it| it.container.name == name).map(|it| it.amounts);
+        let links = traffic
+            .links
+            .iter()
+            .map(|it| &it.link)
+            .filter(|link| (&link.source, &link.destination) == (&flow.source, &flow.destination));
+        let of = |name: &str| {
+            traffic.containers.iter().map(|it| &it.traffic).find(|it| it.container.name == name).map(|it| it.amounts)
+        };
         is_near(links.map(|link| link.amounts.sent_bytes).sum())
             && of(ends[0]).is_none_or(|client| is_near(client.sent_bytes))
             && of(ends[1]).is_none_or(|server| is_near(server.received_bytes))

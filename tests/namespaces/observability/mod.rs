@@ -19,7 +19,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 
 use serde_json::Value;
-use vxmesh::api::{ContainerTraffic, Flow, Traffic};
+use vxmesh::api::{ContainerTraffic, Flow, TrafficReport};
 
 use support::host::Host;
 use support::netns::{Netns, command};
@@ -94,12 +94,12 @@ fn vip(host: &Host, service: &str, port: u16) -> SocketAddr {
     SocketAddr::new(shown["networks"][0]["vips"][0].as_str().unwrap().parse().unwrap(), port)
 }
 
-fn top(host: &Host) -> Traffic {
+fn top(host: &Host) -> TrafficReport {
     serde_json::from_str(&host.ok("top --format json")).unwrap()
 }
 
 fn top_of(host: &Host, name: &str) -> ContainerTraffic {
-    top(host).containers.into_iter().find(|it| it.container.name == name).unwrap()
+    top(host).containers.into_iter().map(|it| it.traffic).find(|it| it.container.name == name).unwrap()
 }
 
 fn flows(host: &Host, filter: &str) -> Vec<Flow> {

@@ -169,8 +169,6 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("docker_api_unserved", "remedy", "connect it to one"),
     ("containers_unlisted", "why", "its dockerd has not listed them"),
     ("containers_unlisted", "remedy", "run `vxmesh status` on that host"),
-    ("label_of_podman", "key", "vxmesh.service"),
-    ("engine_reported", "sentence", "the scheduler does not answer: start it"),
     ("job_fails", "job", "checkpoint"),
     ("job_fails", "harm", "a daemon crash would reset connections"),
     ("job_fails", "why", "cannot save the flows for the next start in /var/lib/vxmesh: Input/output error (os error \

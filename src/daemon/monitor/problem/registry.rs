@@ -33,8 +33,6 @@ pub(crate) enum ProblemSource {
     Docker,
     DockerReaders,
     Podman,
-    /// A program that uses vxmesh as a library.
-    Embedder,
     Metrics,
     Counters,
     TapQueues,

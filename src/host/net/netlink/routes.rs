@@ -220,12 +220,6 @@ impl Netlink {
         let _ = self.put_route(route);
     }
 
-    /// Removes a route that [`Netlink::add_route`] has added.
-    pub fn remove_route(&self, link: &KernelLink, to: IpNet) -> Result<(), Error> {
-        let request = self.handle.route().del(to_switch(link, to)).execute();
-        self.wait(request).map_err(refused(format!("cannot remove the route to {to} through {}", link.name)))
-    }
-
     /// Adds a route that carries no traffic, but makes an IPv4 subnet look on-link to programs that search for a free
     /// one.
     pub(crate) fn add_marker_route(&self, to: IpNet, metric: u32) -> Result<(), Error> {

@@ -142,7 +142,7 @@ mod long {
         browser.click("#pause");
 
         let mut by_top = BTreeMap::<String, u64>::new();
-        for row in top(&hosts[0]).containers {
+        for row in top(&hosts[0]).containers.into_iter().map(|it| it.traffic) {
             *by_top.entry(row.container.service.unwrap()).or_default() += row.last_minute_bytes;
         }
         // `top` counts a byte at both of its ends.

@@ -213,12 +213,5 @@ problems! {
             So "a proxy may lack their routes"
             Why "{why}"
             Do "{remedy}";
-        /// Reported only by versions up to 0.7.
-        #[cfg(test)]
-        Host label_of_podman[container](key) =>
-            "container {container} has the label {key}, which only works with Podman"
-            Do "use `docker service create`, or `vxmesh attach NETWORK --pid PID --service SERVICE`";
-        /// Reported by a program that embeds the daemon.
-        Host engine_reported(sentence) => "{sentence}";
     }
 }

@@ -1,6 +1,6 @@
 //! The table of problems. `docs/reference/problem-codes.md` is generated from it.
 //!
-//! Rows are grouped by their `kind`, which is released: a row never moves to another. A row is
+//! Rows are grouped by their `kind`, which scripts rely on: a row never moves to another. A row is
 //! `Scope code[object](arguments) after N s unless causes => "summary" So "effect" Do "remedy"`. [`ProblemScope`] and
 //! `row::ProblemCode` explain what stands before the arrow. The summary says what is wrong, in about twelve words, and
 //! each `wording::Clause` adds a cause, an effect or a remedy. In a command, `{node:#}` quotes the name for a shell.

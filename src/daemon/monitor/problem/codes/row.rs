@@ -59,12 +59,10 @@ impl ActiveProblem {
     }
 }
 
-/// Makes a constructor of each row. A problem that only older hosts report has `#[cfg(test)]`: its code keeps its scope
-/// for `status --cluster`, and only the test that writes the manual needs its constructor.
+/// Makes a constructor of each row.
 macro_rules! problems {
     ($($kind:literal { $(
         $(#[doc = $note:literal])*
-        $(#[cfg($condition:meta)])?
         $scope:ident $code:ident $([$object:ident])? ($($argument:ident),*)
         $(after $delay:literal s)? $(unless $($cause:ident)|+)?
         $(, $quiet:ident)? => $summary:literal $($clause:ident $text:literal)*;
@@ -78,7 +76,6 @@ macro_rules! problems {
         pub(super) const SCOPES: &[(&str, ProblemScope)] = &[$($((stringify!($code), ProblemScope::$scope),)*)*];
 
         $($($(#[doc = $note])*
-        $(#[cfg($condition)])?
         pub(crate) fn $code($($object: impl Display,)? $($argument: impl Display),*) -> ActiveProblem {
             const CODE: ProblemCode = ProblemCode {
                 name: stringify!($code),
