@@ -84,7 +84,7 @@ impl std::fmt::Debug for Token {
     }
 }
 
-/// Daemons of version 0.1 omit the level.
+/// The level of a response that has none.
 fn first_level() -> String {
     "0.1".to_owned()
 }
@@ -116,7 +116,7 @@ pub struct Cluster {
     pub key: u32,
     /// The number of a new key, which is used as soon as all members have it.
     pub next_key: Option<u32>,
-    /// The lowest version that a member runs, such as `0.2`. See `docs/operate/upgrades.md`.
+    /// The lowest version that a member runs, such as `0.10`. See `docs/operate/upgrades.md`.
     #[serde(default = "first_level")]
     pub level: String,
     /// All members, this host first.
@@ -165,15 +165,15 @@ pub struct Node {
     pub seal: Option<Session>,
 }
 
-/// A cluster member, with fields added in later versions.
+/// A cluster member, with its details.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct NodeDetails {
-    /// What daemons of all versions show.
+    /// The member's basic fields.
     #[serde(flatten)]
     pub node: Node,
-    /// The loss on the data path, as last measured. Absent without loss, and before version 0.5.
+    /// The loss on the data path, as last measured. Absent without loss.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<ProbeLoss>,
     /// Whether the host is intermittent and does not answer, which is expected. `state` is then `down` or `unknown`.
@@ -221,12 +221,12 @@ pub struct DrainedNode {
     pub missing: Vec<MissingNode>,
 }
 
-/// The result of draining a host, with fields added in later versions.
+/// The result of draining a host, with its details.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "DrainedNode"))]
 #[non_exhaustive]
 pub struct DrainedNodeDetails {
-    /// What daemons of all versions show.
+    /// The result's basic fields.
     #[serde(flatten)]
     pub node: DrainedNode,
     /// The direct connections that exceeded the timeout and are still open, from up to 16 clients per backend.
@@ -289,7 +289,7 @@ pub struct ClusterState {
     pub health: u8,
     /// The number of the key in use.
     pub key: u32,
-    /// The lowest version that a member runs, such as `0.2`. See `docs/operate/upgrades.md`.
+    /// The lowest version that a member runs, such as `0.10`. See `docs/operate/upgrades.md`.
     #[serde(default = "first_level")]
     pub level: String,
     /// Members that run an earlier version than this host.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The error fields common to all versions.
+/// An error's message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Error {
@@ -15,10 +15,10 @@ pub struct Error {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ErrorDetails {
-    /// What all versions have.
+    /// The message.
     #[serde(flatten)]
     pub error: Error,
-    /// A stable code for programs, since the message may change. Absent before version 0.5.
+    /// A stable code for programs, since the message may change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<ErrorCode>,
 }

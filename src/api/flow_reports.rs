@@ -114,7 +114,7 @@ pub struct FlowReport {
     /// The ends, the verdict and the traffic.
     #[serde(flatten)]
     pub flow: Flow,
-    /// `None` unless the verdict is `FORWARDED`; always `None` from version 0.2.
+    /// `None` unless the verdict is `FORWARDED`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<FlowState>,
     /// The workloads.
@@ -244,7 +244,7 @@ pub struct ContainerReport {
     /// See [`Workloads`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<String>,
-    /// The id of the container's oldest endpoint: the same for all its networks. `None` from hosts of version 0.2.
+    /// The id of the container's oldest endpoint: the same for all its networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container_id: Option<String>,
 }
@@ -278,7 +278,7 @@ pub(crate) struct Calls {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Call {
     pub(crate) target: CallTarget,
-    /// Whether an address is one of the container's own host. Version 0.3 does not say.
+    /// Whether an address is one of the container's own host.
     #[serde(default)]
     pub(crate) is_own_host: bool,
     /// As the key of [`Flow::l4`]. `None` for a name that a rule has refused to resolve.

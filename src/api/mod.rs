@@ -370,15 +370,15 @@ pub struct Status {
     pub problems: Vec<Problem>,
 }
 
-/// The daemon's state, with fields added in later versions.
+/// The daemon's state, with its settings and other details.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct StatusDetails {
-    /// What all versions have.
+    /// The basic state.
     #[serde(flatten)]
     pub status: Status,
-    /// The `--uplink` in force: `auto`, `off`, or a rate in bits such as `18mbit`. Absent before version 0.5.
+    /// The `--uplink` in force: `auto`, `off`, or a rate in bits such as `18mbit`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uplink: Option<String>,
     /// Present while the uplink is saturated. This is not a problem: each sender gets its share.
@@ -390,10 +390,10 @@ pub struct StatusDetails {
     /// Only if the daemon runs with `--user`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confinement: Option<Confinement>,
-    /// The settings in force, by the keys of vxmesh.toml. Absent before version 0.5.
+    /// The settings in force, by the keys of vxmesh.toml.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Value>,
-    /// The configuration file that a reload reads. Absent if there is none, and before version 0.5.
+    /// The configuration file that a reload reads. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config_file: Option<String>,
 }

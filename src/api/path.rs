@@ -128,15 +128,15 @@ pub struct ProbeLoss {
     pub lasting: bool,
 }
 
-/// The result of `vxmesh ping`, with fields added in later versions.
+/// The result of `vxmesh ping`, with the packet loss.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct PingDetails {
-    /// What daemons of all versions show.
+    /// The results of the tests.
     #[serde(flatten)]
     pub ping: Ping,
-    /// The loss among 25 further probes. Absent if the data port does not answer, and before version 0.5.
+    /// The loss among 25 further probes. Absent if the data port does not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<ProbeLoss>,
 }

@@ -1,7 +1,6 @@
 //! Rules: who may talk to whom.
 //!
-//! Requests that carry rules have routes of their own, which an older daemon refuses instead of leaving a container
-//! open.
+//! Requests that carry rules have routes of their own.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -216,7 +215,7 @@ impl From<NewEndpoint> for AttachWithPolicy {
 }
 
 impl AttachWithPolicy {
-    /// Whether `POST /v1/endpoints`, which daemons of all versions have, does the same.
+    /// Whether `POST /v1/endpoints` does the same.
     pub(crate) fn is_plain(&self) -> bool {
         *self == AttachWithPolicy::from(self.endpoint.clone())
     }

@@ -20,15 +20,15 @@ pub struct Problem {
     pub object: Option<String>,
 }
 
-/// A problem, with fields added in later versions.
+/// A problem, with its code and its parts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ProblemDetails {
-    /// What all versions have.
+    /// The problem as one sentence.
     #[serde(flatten)]
     pub problem: Problem,
-    /// The problem's row in `docs/reference/problem-codes.md`, such as `disk_full`. Absent before version 0.5.
+    /// The problem's row in `docs/reference/problem-codes.md`, such as `disk_full`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
     /// The same as `what`, in parts.
@@ -37,7 +37,7 @@ pub struct ProblemDetails {
 }
 
 impl ProblemDetails {
-    /// What is wrong. An earlier daemon gives only the whole sentence.
+    /// What is wrong: the summary, or the whole sentence of a problem without parts.
     pub(crate) fn summary(&self) -> &str {
         if self.parts.summary.is_empty() { &self.problem.what } else { &self.parts.summary }
     }
@@ -69,7 +69,7 @@ impl ProblemDetails {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ProblemParts {
-    /// What is wrong, in about twelve words. Absent before version 0.6, as are `effect`, `cause` and `remedies`.
+    /// What is wrong, in about twelve words.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub summary: String,
     /// The problem's effect.

@@ -53,12 +53,12 @@ pub struct Service {
     pub warnings: Vec<String>,
 }
 
-/// A service, with settings added since version 0.4.
+/// A service, with all of its settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ServiceDetails {
-    /// What daemons of all versions show.
+    /// The service's basic fields.
     #[serde(flatten)]
     pub service: Service,
     /// Whether each host prefers its own ready backends for new flows.

@@ -169,7 +169,7 @@ fn check_edited(text: &str) -> Result<(), String> {
     keys::check(list["plugins"][0].as_object().into_iter().flatten())
 }
 
-/// The networks that pods may choose. An existing file keeps its list, or has none if version 0.1 has written it.
+/// The networks that pods may choose. An existing file keeps its list, or stays without one.
 fn allowed(network: &str, allow: &[String], before: Option<&str>) -> Option<Value> {
     let before: Option<Value> = before.and_then(|text| serde_json::from_str(text).ok());
     let before = before.map(|list| list["plugins"][0]["allowedNetworks"].clone());

@@ -241,7 +241,7 @@ impl Declaration<'_> {
 
     /// Whether an endpoint's record shows that it got the setting when it was attached.
     fn was_given(&self, endpoints: &[LocalEndpoint<'_>], has_setting: &dyn Fn(&GivenSettings) -> bool) -> bool {
-        // Versions before 0.5 kept no record, and read only the labels of the namespace's owner.
+        // An attachment stored before 0.5 has no record, and got only the labels of the namespace's owner.
         endpoints.iter().any(|(_, attachment)| attachment.given.as_ref().map_or(self.is_of_owner, has_setting))
     }
 

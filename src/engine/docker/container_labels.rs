@@ -176,7 +176,7 @@ impl DockerDriver {
         Ok(image.map(|image| image.config.map(|config| config.labels).unwrap_or_default()))
     }
 
-    /// The containers with a problem, whose cause may pass: a full disk, or a member of an earlier version.
+    /// The containers with a problem, whose cause may pass: a full disk, or a member that is too old.
     pub(super) fn containers_with_label_problems(&self) -> Vec<ContainerId> {
         let local = self.control.engine_endpoints();
         let containers = &mut self.known().containers;

@@ -59,7 +59,7 @@ pub(super) fn is_only_in_docker(key: &str) -> bool {
 }
 
 /// The prefix of labels that carry rules and ignored options to other hosts: Compose refuses a network whose options
-/// differ from its file. Hosts of earlier versions refuse a record with such options.
+/// differ from its file.
 pub(super) const OPTION_LABEL_PREFIX: &str = "vxmesh.option.";
 
 /// The option that a label of the cluster's record carries.
