@@ -27,7 +27,6 @@ const CONTEXT_JOB: Job = Job::new("docker-context", "commands in the vxmesh Dock
 pub(super) enum ProxyQuestion {
     FindPorts(BTreeSet<String>),
     CheckNetwork(NetworkSettings),
-    CheckBoundPorts,
 }
 
 /// The listener, the process that serves it, and the proxy that gets the changed calls. Call the methods inside the

@@ -98,11 +98,9 @@ impl DockerHelper {
         let (ours, theirs) = UnixStream::pair()?;
         let line = Arc::new(Mutex::new(DaemonLine { daemon: HelperChannel(ours), is_answer_due: false }));
         let for_ports = line.clone();
-        let for_level = line.clone();
         let lookups = DaemonLookups {
             find_ports: Box::new(move |ids| ask_or_default(&for_ports, &ProxyQuestion::FindPorts(ids.clone()))),
             check_network: Box::new(move |new| ask_or_default(&line, &ProxyQuestion::CheckNetwork(new.clone()))),
-            check_bound_ports: Box::new(move || ask_about_bound_ports(&for_level)),
         };
         *context = Some(ContextSocket::open(&self.data_dir, path, self.api.socket(), lookups)?);
         HelperReply::of_fd(theirs)
@@ -116,12 +114,6 @@ impl DockerHelper {
 /// A network that passes unchecked for lack of an answer is still compared once dockerd has created it.
 fn ask_or_default<T: DeserializeOwned + Default>(line: &Mutex<DaemonLine>, question: &ProxyQuestion) -> T {
     line.lock().unwrap_or_else(PoisonError::into_inner).ask(question).unwrap_or_default()
-}
-
-/// Without an answer, the ports are refused.
-fn ask_about_bound_ports(line: &Mutex<DaemonLine>) -> Result<(), String> {
-    let answer = line.lock().unwrap_or_else(PoisonError::into_inner).ask(&ProxyQuestion::CheckBoundPorts);
-    answer.map_err(|e| format!("cannot ask the vxmesh daemon for the hosts' versions: {e}; check `vxmesh status`"))?
 }
 
 /// The connection on which the proxy asks the daemon.

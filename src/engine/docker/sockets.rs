@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use vxmesh_controlplane::compact::CollectBTree;
 
 use super::context_socket::{self, ContextSocket, ProxyQuestion};
-use super::proxy::{DaemonLookups, check_level_for_bound_ports};
+use super::proxy::DaemonLookups;
 use super::replies::{DriverScope, MAX_PLUGIN_CALL_SIZE};
 use super::state::{DockerDriver, DockerDriverState, DockerSocketRole, UndoneChmod};
 use super::{paths, plugin};
@@ -140,11 +140,9 @@ impl DockerSocketRole {
 
 fn lookups(control: Arc<Control>) -> DaemonLookups {
     let for_ports = control.clone();
-    let for_level = control.clone();
     DaemonLookups {
         find_ports: Box::new(move |ids| for_ports.ports_of_containers(ids)),
         check_network: Box::new(move |network| control.read_node(|node, _| network.refusal(node))),
-        check_bound_ports: Box::new(move || for_level.read_node(|node, _| check_level_for_bound_ports(&node.machine))),
     }
 }
 
@@ -158,7 +156,6 @@ fn start_proxy_in(helper: &HelperClient, control: Weak<Control>) -> io::Result<D
             match question {
                 ProxyQuestion::FindPorts(ids) => proxy.send(&(daemon.find_ports)(&ids), &[])?,
                 ProxyQuestion::CheckNetwork(network) => proxy.send(&(daemon.check_network)(&network), &[])?,
-                ProxyQuestion::CheckBoundPorts => proxy.send(&(daemon.check_bound_ports)(), &[])?,
             }
         }
     })?;

@@ -153,7 +153,7 @@ impl DockerDriver {
                 control.drop_network(&id).err().map(|e| codes::swarm_network_stays(name, e))
             }
             SwarmCommand::ProvideNetwork(network, swarm) => {
-                let failure = self.provide_listed_network(&network, swarm.as_deref()).err();
+                let failure = self.provide_listed_network(&network, &swarm).err();
                 failure.map(|why| match self.find_network(&network.id) {
                     Some(_) => codes::swarm_network_misnamed(&network.name, why),
                     None => self.refusal_problem(&network, &why),
@@ -167,7 +167,7 @@ impl DockerDriver {
 
     /// Mirrors a network that Swarm has listed into the cluster: creates its record if it is missing, notes that it
     /// belongs to `swarm`, and updates it. A network that Swarm has freed meanwhile is dropped instead.
-    fn provide_listed_network(&self, network: &SwarmNetwork, swarm: Option<&str>) -> Result<(), Error> {
+    fn provide_listed_network(&self, network: &SwarmNetwork, swarm: &str) -> Result<(), Error> {
         let id = match self.find_network(&network.id) {
             Some(id) => id,
             None if self.is_freed(network) => return Ok(()),
@@ -188,9 +188,7 @@ impl DockerDriver {
         }
 
         // Record the swarm first, since the update below fails if another swarm's network has the same name.
-        if let Some(swarm) = swarm {
-            self.control.set_swarm_of_network(&id, swarm)?;
-        }
+        self.control.set_swarm_of_network(&id, swarm)?;
         self.control.revise_network(&id, |record| network.revise(record))
     }
 

@@ -205,11 +205,6 @@ async fn change_service(proxy: &DockerProxy, head: Parts, mut typed: Value) -> R
     }
     let services = services.as_array().map_or(&[][..], Vec::as_slice);
 
-    // After a host's downgrade, a service that has bound ports already can still be scaled and updated.
-    if services::adds_bound_ports(&spec, services) {
-        (proxy.check_bound_ports)().map_err(|why| ProxyError(StatusCode::CONFLICT, why))?;
-    }
-
     if !stays_with_docker {
         services::put_label(&mut spec, ports, services)?;
     }
@@ -322,35 +317,7 @@ fn widen_filter(uri: &mut Uri) {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::net::UnixListener;
-
-    use serde_json::json;
-
     use super::*;
-    use crate::engine::docker::proxy::state::DaemonLookups;
-
-    #[tokio::test]
-    async fn beside_an_older_member_only_a_new_bound_port_is_refused() {
-        let spec = |label: &str| json!({"Name": "db", "Labels": {PUBLISH_LABEL: label}});
-        for (label, refusal) in [("lo:1:1,8080:80", None), ("lo:1:1,lo:2:2", Some("upgrade old"))] {
-            let directory = tempfile::tempdir().unwrap();
-            let socket = directory.path().join("docker.sock");
-            let listener = UnixListener::bind(&socket).unwrap();
-            let networks = json!([{"Name": "vxmesh-ingress", "Id": "n"}]);
-            let answers = [json!([{"Spec": spec("lo:1:1")}]), networks, json!({})];
-            std::thread::spawn(move || ingress::tests::serve(&listener, &answers));
-            let lookups = DaemonLookups {
-                find_ports: Box::new(|_| Default::default()),
-                check_network: Box::new(|_| None),
-                check_bound_ports: Box::new(|| Err("upgrade old".to_owned())),
-            };
-            let (head, ()) = Request::post("/services/db/update").body(()).unwrap().into_parts();
-
-            let answer = change_service(&DockerProxy::new(&socket, None, lookups), head, spec(label)).await;
-
-            assert_eq!(answer.err().map(|error| error.1).as_deref(), refusal, "{label}");
-        }
-    }
 
     #[test]
     fn calls_about_overlay_networks_are_found_in_every_version() {

@@ -204,14 +204,14 @@ pub(super) fn hide(spec: &mut Value) {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use std::io::{BufRead, BufReader, Write};
     use std::os::unix::net::UnixListener;
 
     use super::*;
 
     /// Answers one request with each of `answers`.
-    pub(in crate::engine::docker::proxy) fn serve(listener: &UnixListener, answers: &[Value]) {
+    fn serve(listener: &UnixListener, answers: &[Value]) {
         for answer in answers {
             let (mut stream, _) = listener.accept().unwrap();
             BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());

@@ -5,10 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use vxmesh_controlplane::cluster::state::ClusterState;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{Bind, Protocol, Published};
-use vxmesh_datapath::core::release::Release;
 
 /// A service's published ports, such as `8080:80/tcp,5353:53/udp,127.0.0.1:5432:5432`.
 pub const PUBLISH_LABEL: &str = "vxmesh.publish";
@@ -53,12 +51,6 @@ impl BoundNumbers {
     pub(in crate::engine::docker) fn is_exposed_by(&self, port: &Published) -> bool {
         port.bind.is_none() && self.0.contains(&(port.protocol, port.published))
     }
-}
-
-/// Fails while a member cannot read bound entries. As Swarm's leader, it would close all ports of such a label.
-pub(in crate::engine::docker) fn check_level_for_bound_ports(cluster: &ClusterState) -> Result<(), String> {
-    let what = format!("an address or interface in the label {PUBLISH_LABEL}");
-    cluster.check_level(Release::WITH_BOUND_SWARM_PORTS, &what)
 }
 
 /// `[ADDRESS:]PORT:TARGET[/PROTOCOL]`, where the address can also be an interface.

@@ -41,7 +41,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 pub use containers::FindContainerPorts;
-pub(super) use label::{BoundNumbers, PUBLISH_LABEL_FORMS, check_level_for_bound_ports};
+pub(super) use label::{BoundNumbers, PUBLISH_LABEL_FORMS};
 pub use label::{PUBLISH_LABEL, published};
 pub(super) use state::{DaemonLookups, DockerProxy};
 
@@ -60,8 +60,7 @@ pub async fn serve(listener: UnixListener, docker: PathBuf, find: Box<FindContai
         Err(error) => return tracing::error!("cannot create a socket pair for the Docker API proxy: {error}"),
     };
 
-    let lookups =
-        DaemonLookups { find_ports: find, check_network: Box::new(|_| None), check_bound_ports: Box::new(|| Ok(())) };
+    let lookups = DaemonLookups { find_ports: find, check_network: Box::new(|_| None) };
     let proxy = Arc::new(DockerProxy::new(&docker, path_of(&listener).ok().as_deref(), lookups));
     let daemon = DaemonPresence::Connected(Arc::new(to_proxy));
     let routing = watch::Sender::new(Routing { setup: Arc::new(context_setup(&proxy)), daemon });

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{AUTO_PORT_RANGE, Protocol, Published};
 
 use super::error::ProxyError;
@@ -70,13 +69,6 @@ pub(super) fn bound_ports(spec: &Value) -> Vec<Published> {
     let mut ports = ports_in_label(spec).unwrap_or_default();
     ports.retain(|port| port.bind.is_some());
     ports
-}
-
-/// Whether a specification has a bound port that its service, among `services`, does not have yet.
-pub(super) fn adds_bound_ports(spec: &Value, services: &[Value]) -> bool {
-    let own = services.iter().filter(|service| service["Spec"]["Name"] == spec["Name"]);
-    let stored = own.flat_map(|service| bound_ports(&service["Spec"])).into_set();
-    bound_ports(spec).iter().any(|port| !stored.contains(port))
 }
 
 /// Adds ports to a specification's label, after [`take_ports`]. Ports without a number get a free one. `services` are

@@ -10,14 +10,10 @@ use crate::engine::docker::network_settings::NetworkSettings;
 /// Returns [`NetworkSettings::refusal`].
 type CheckNetwork = dyn Fn(&NetworkSettings) -> Option<String> + Send + Sync;
 
-/// Returns [`super::label::check_level_for_bound_ports`].
-type CheckBoundPorts = dyn Fn() -> Result<(), String> + Send + Sync;
-
 /// How the proxy asks the daemon, which is another process with `--user`.
 pub(in crate::engine::docker) struct DaemonLookups {
     pub(in crate::engine::docker) find_ports: Box<FindContainerPorts>,
     pub(in crate::engine::docker) check_network: Box<CheckNetwork>,
-    pub(in crate::engine::docker) check_bound_ports: Box<CheckBoundPorts>,
 }
 
 pub(crate) struct DockerProxy {
@@ -25,7 +21,6 @@ pub(crate) struct DockerProxy {
     pub(super) containers: ContainerPortCache,
     pub(super) mounts: SocketMounts,
     pub(super) check_network: Box<CheckNetwork>,
-    pub(super) check_bound_ports: Box<CheckBoundPorts>,
 }
 
 impl DockerProxy {
@@ -35,7 +30,6 @@ impl DockerProxy {
             dockerd: DockerdUpstream::new(dockerd.to_owned()),
             containers: ContainerPortCache::new(daemon.find_ports),
             check_network: daemon.check_network,
-            check_bound_ports: daemon.check_bound_ports,
             mounts: SocketMounts::new(dockerd, context),
         }
     }

@@ -3,6 +3,9 @@
 //!
 //! A removed service never comes back, and a network takes its containers' interfaces with it. A list that lacks a
 //! record is therefore not enough. It must be that of the record's own swarm, or that swarm must have no manager left.
+//!
+//! A record may name no swarm: 0.1 to 0.3 stored none, and neither does the plug-in's call that creates a network. The
+//! leader that lists such a record adopts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +17,6 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{AddressAllocator, Id, Tables};
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 use super::objects::{SwarmNetwork, SwarmService, SwarmTask};
 use super::services::{WantedService, find_network};
@@ -126,8 +128,8 @@ pub(super) enum SwarmCommand {
     Announce(Option<String>),
     RemoveService(Id, String),
     DropNetwork(Id, String),
-    /// Creates or revises a network, and gives it to a swarm. The swarm is `None` while a member runs version 0.1.
-    ProvideNetwork(SwarmNetwork, Option<String>),
+    /// Creates or revises a network, and gives it to a swarm.
+    ProvideNetwork(SwarmNetwork, String),
     ProvideService(WantedService),
 }
 
@@ -183,7 +185,7 @@ struct LeaderView<'a> {
     /// The records that its lists have had at any time.
     seen: &'a BTreeSet<Id>,
     lists_no_services: bool,
-    /// The swarms that have a manager. `None` while a member runs a version that does not announce that.
+    /// See [`managed_swarms`].
     managed_swarms: Option<BTreeSet<String>>,
 }
 
@@ -252,8 +254,7 @@ impl SwarmReconciler {
         seen.retain(|id| tables.get_network(id).is_some() || tables.get_service(id).is_some());
         seen.extend(&listed);
 
-        let knows_managers = node.machine.level() >= Release::WITH_SWARM_IDS;
-        let managed_swarms = if knows_managers { Some(node.swarm_managers().into_keys().into_set()) } else { None };
+        let managed_swarms = managed_swarms(node);
         LeaderView { swarm, listed, seen, lists_no_services: lists.services.is_empty(), managed_swarms }
     }
 
@@ -275,27 +276,32 @@ impl SwarmReconciler {
         };
 
         let is_news = node.managed_swarm(node.machine.me()) != managed;
-        let can_announce = node.machine.level() >= Release::WITH_EXTENSIONS;
-        if is_news && can_announce { Some(SwarmCommand::Announce(managed)) } else { None }
+        if is_news { Some(SwarmCommand::Announce(managed)) } else { None }
     }
 }
 
 impl SwarmPlan {
     /// Once the last swarm has ended, no leader is left to remove its unused records.
+    ///
+    /// Those that name no swarm are left to a leader. Their manager may have been upgraded, and cannot announce itself
+    /// until its dockerd has started and has a quorum.
     fn remove_leftovers_of_ended_swarms(&mut self, timer: &mut AbsenceTimer, node: &NodeState) {
-        if node.machine.level() < Release::WITH_SWARM_IDS || !node.swarm_managers().is_empty() {
+        if managed_swarms(node).is_none_or(|managed| !managed.is_empty()) {
             return;
         }
 
         let tables = &node.tables;
-        for service in tables.services().filter(|service| service.is_of_swarm()) {
+        for service in tables.services().filter(|service| service.is_of_swarm() && !service.engine.swarm.is_empty()) {
             let is_unused = tables.backends_of(&service.id).next().is_none();
             if is_unused && timer.absent_for(service.id) >= ENDED_SWARM_GRACE {
                 self.commands.push(SwarmCommand::RemoveService(service.id, service.name.clone()));
             }
         }
 
-        for network in tables.networks().filter(|network| network.allocator == AddressAllocator::Engine) {
+        for network in tables.networks() {
+            if network.allocator != AddressAllocator::Engine || node.swarm_of_network(&network.id).is_none() {
+                continue;
+            }
             let is_unused = node.any_endpoint_on(timer.now, &network.id).is_none();
             if is_unused && timer.absent_for(network.id) >= ENDED_SWARM_GRACE {
                 self.commands.push(SwarmCommand::DropNetwork(network.id, network.name.clone()));
@@ -346,7 +352,6 @@ impl SwarmPlan {
 
     /// Adds a command for each listed network whose record is missing or differs.
     fn provide_networks(&mut self, swarm: &str, lists: &SwarmLists, node: &NodeState) {
-        let owner = if node.machine.level() >= Release::WITH_EXTENSIONS { Some(swarm.to_owned()) } else { None };
         for listed in &lists.networks {
             let differs = match find_network(&node.tables, &listed.id) {
                 // The daemon was down when Swarm allocated it, or refused it then.
@@ -355,11 +360,11 @@ impl SwarmPlan {
                 Some(known) => {
                     let mut revised = known.clone();
                     listed.revise(&mut revised);
-                    revised != *known || (owner.is_some() && node.swarm_of_network(&known.id) != owner)
+                    revised != *known || node.swarm_of_network(&known.id).as_deref() != Some(swarm)
                 }
             };
             if differs {
-                self.commands.push(SwarmCommand::ProvideNetwork(listed.clone(), owner.clone()));
+                self.commands.push(SwarmCommand::ProvideNetwork(listed.clone(), swarm.to_owned()));
             }
         }
     }
@@ -384,7 +389,7 @@ impl SwarmPlan {
                         listed.is_changing() || stopping.iter().any(|task| task.running_container().is_some());
 
                     let outdated = lists.outdated_containers(listed, container_spec);
-                    WantedService::of(node, (swarm, lists.has_ip_vs), listed, stopping, &outdated)
+                    WantedService::of(&node.tables, (swarm, lists.has_ip_vs), listed, stopping, &outdated)
                 }
                 Err(e) => (None, vec![format!("is not load-balanced: cannot parse its definition from Docker: {e}")]),
             };
@@ -397,6 +402,17 @@ impl SwarmPlan {
             self.problems.extend(faults.iter().map(|fault| codes::swarm_service_fault(name, fault)));
         }
     }
+}
+
+/// The swarms that have a manager. `None` while a member may be a manager without having announced it, and so no swarm
+/// may be taken for ended: that member is too old, even if it is only off, or its entries have not arrived.
+fn managed_swarms(node: &NodeState) -> Option<BTreeSet<String>> {
+    let replica = node.machine.replica();
+    let lacks_description = replica.members().any(|id| replica.node(&id).is_none());
+    if lacks_description || node.machine.too_old().next().is_some() {
+        return None;
+    }
+    Some(node.swarm_managers().into_keys().into_set())
 }
 
 /// Whether a service cannot be written again: its tombstone would win on all other nodes, and this one alone would

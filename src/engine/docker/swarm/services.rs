@@ -5,22 +5,20 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{
     EndpointRecord, EngineServiceState, Id, MAX_NETWORK_ALIASES, Mode, NetworkRecord, Published, ServiceCreate,
     ServiceRecord, Tables,
 };
 use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::limits::abridge::abridge;
-use vxmesh_datapath::core::release::Release;
 
 use super::objects::{SwarmService, SwarmTask};
 use super::{balancing, target_ports};
 use crate::engine::docker::ids;
-use crate::engine::docker::proxy::{PUBLISH_LABEL, PUBLISH_LABEL_FORMS, check_level_for_bound_ports};
+use crate::engine::docker::proxy::{PUBLISH_LABEL, PUBLISH_LABEL_FORMS};
 use crate::engine::settings;
 
-/// The most weights in a service's own entry, the only ones that hosts before version 0.3 know.
+/// The most weights in a service's own entry. Further ones are in its extension.
 const MAX_DRAINING_IN_ENTRY: usize = 64;
 /// The most further endpoints that drain. They take three quarters of their extension, and aliases the rest.
 const MAX_DRAINING_IN_EXTENSION: usize = 1500;
@@ -52,20 +50,19 @@ impl WantedService {
     /// specifications. `swarm` is the swarm's id. If the kernel has IPVS (`has_ip_vs`), dockerd opens the published
     /// ports that it knows of itself, and vxmesh only the others.
     pub(super) fn of(
-        node: &NodeState,
+        tables: &Tables,
         (swarm, has_ip_vs): (&str, bool),
         listed: &SwarmService,
         stopping: &[&SwarmTask],
         outdated: &BTreeSet<&str>,
     ) -> (Option<WantedService>, Vec<String>) {
-        let tables = &node.tables;
         let ports = listed.mesh_ports(has_ip_vs);
         let mut wanted = WantedService::on_networks(tables, listed, ports.of_vxmesh);
         let service = &mut wanted.record;
         service.engine.opened_by_docker = ports.of_docker;
 
         let mut faults = apply_service_labels(listed, service);
-        faults.extend(bound_port_faults(listed, service, node));
+        faults.extend(bound_port_faults(listed, service));
 
         if service.networks.is_empty() {
             let has_record = tables.get_service(&service.id).is_some();
@@ -82,11 +79,11 @@ impl WantedService {
         faults.extend(malformed_ports_label_fault(listed));
         faults.extend(apply_task_states(service, tables, listed, stopping));
         // After an update from `8080:80` to `8080:81`, the outdated containers still listen on port 80.
-        keep_former_target_ports(service, node, outdated);
+        service.engine.former_targets = target_ports::former_targets(tables, service, outdated);
 
         service.engine.swarm = swarm.to_owned();
         // Cut the record to what a replicated entry can hold. What is lost becomes a fault.
-        fit_to_cluster(service, node, &mut faults);
+        fit_to_cluster(service, &mut faults);
         (Some(wanted), faults)
     }
 
@@ -181,7 +178,7 @@ fn malformed_ports_label_fault(listed: &SwarmService) -> Option<String> {
 }
 
 /// The faults of a label's bound ports. The context refuses these, but dockerd's own socket does not.
-fn bound_port_faults(listed: &SwarmService, service: &ServiceRecord, node: &NodeState) -> Vec<String> {
+fn bound_port_faults(listed: &SwarmService, service: &ServiceRecord) -> Vec<String> {
     let Some(bound) = listed.ports_in_label().into_iter().find(|port| port.bind.is_some()) else { return Vec::new() };
     let mut faults = Vec::new();
 
@@ -201,27 +198,12 @@ fn bound_port_faults(listed: &SwarmService, service: &ServiceRecord, node: &Node
     } else if listed.is_dnsrr() {
         faults.push(format!("cannot open port {bound} without a virtual IP: use --endpoint-mode vip"));
     }
-
-    // The ports open all the same. Hosts of all versions obey the address in the service's record.
-    if let Err(why) = check_level_for_bound_ports(&node.machine) {
-        faults.push(format!("loses the ports in its label if an older host becomes Swarm's leader, because {why}"));
-    }
     faults
 }
 
 /// Whether a service is meant to have no tasks: it is a job, is scaled to 0, or has run to completion.
 fn is_dormant(tables: &Tables, id: &Id, listed: &SwarmService, stopping: &[&SwarmTask]) -> bool {
     listed.needs_no_tasks() || (listed.has_completed(stopping) && tables.backends_of(id).next().is_none())
-}
-
-/// Records the ports on which the `outdated` containers still listen: port 80, after an update from `8080:80` to
-/// `8080:81`.
-fn keep_former_target_ports(service: &mut ServiceRecord, node: &NodeState, outdated: &BTreeSet<&str>) {
-    // `level` is the oldest vxmesh version in the cluster. A host without this feature would silently drop packets for
-    // port 80, which is worse than refusing those for port 81.
-    if node.machine.level() >= Release::WITH_FORMER_TARGETS {
-        service.engine.former_targets = target_ports::former_targets(&node.tables, service, outdated);
-    }
 }
 
 /// The virtual IPs that Swarm has given a service on these networks.
@@ -239,7 +221,7 @@ fn listed_vips(tables: &Tables, listed: &SwarmService, networks: &[Id]) -> Servi
 }
 
 /// Cuts a record to what the cluster's entries can hold, and adds a fault for what is lost.
-fn fit_to_cluster(service: &mut ServiceRecord, node: &NodeState, faults: &mut Vec<String>) {
+fn fit_to_cluster(service: &mut ServiceRecord, faults: &mut Vec<String>) {
     if service.engine.aliases.values().any(|aliases| aliases.len() > MAX_NETWORK_ALIASES) {
         faults.push(format!(
             "has more than {MAX_NETWORK_ALIASES} aliases on one network, so all.ALIAS does not resolve for the extra \
@@ -254,15 +236,6 @@ fn fit_to_cluster(service: &mut ServiceRecord, node: &NodeState, faults: &mut Ve
         );
     }
     service.engine = bounded;
-
-    // Extensions are held back, so each poll would find that the tables differ.
-    if node.machine.level() < Release::WITH_EXTENSIONS {
-        service.engine = EngineServiceState::default();
-        if service.prefer_local {
-            service.prefer_local = false;
-            faults.push("ignores vxmesh.prefer-local: upgrade the hosts that run 0.1".to_owned());
-        }
-    }
 }
 
 /// The backends of the `stopping` tasks, unless no other one is ready. Swarm also gives up the tasks of a node that has

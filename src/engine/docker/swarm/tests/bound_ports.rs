@@ -13,9 +13,9 @@ use crate::engine::docker::swarm::services::WantedService;
 const BOUND: &str = "127.0.0.1:5432:80";
 const LEADER: usize = 1;
 
-/// Two hosts with the network `blue`. The one that does not lead runs `program`.
-fn cluster_with(program: &str) -> Cluster {
-    let mut cluster = Cluster::founded_by(program, 2);
+/// Two hosts with the network `blue`.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::new(2);
     cluster.create_network(LEADER, "blue", &listed_network("blue", 1).as_new());
     cluster
 }
@@ -33,7 +33,7 @@ fn provide(cluster: &mut Cluster, service: Value, has_ip_vs: bool) -> String {
     let listed: SwarmService = serde_json::from_value(service).unwrap();
     let old = ids::endpoint("old").to_string();
     let (wanted, faults) =
-        WantedService::of(&cluster.nodes[LEADER], ("swarm", has_ip_vs), &listed, &[], &[old.as_str()].into());
+        WantedService::of(&cluster.nodes[LEADER].tables, ("swarm", has_ip_vs), &listed, &[], &[old.as_str()].into());
     if let Some(wanted) = wanted {
         cluster.carry_out(LEADER, SwarmCommand::ProvideService(wanted));
     }
@@ -55,7 +55,7 @@ fn a_number_that_is_bound_and_public_opens_only_bound_and_is_a_fault() {
         service["Endpoint"]["Ports"] = json!([{"PublishedPort": 5432, "TargetPort": 80, "PublishMode": mode}]);
         service
     };
-    let cluster = &mut cluster_with("0.10.0");
+    let cluster = &mut cluster();
 
     for both in [listed_as("ingress"), listed_as("host"), service(&format!("5432:80,{BOUND}"))] {
         for has_ip_vs in [false, true] {
@@ -70,19 +70,8 @@ fn a_number_that_is_bound_and_public_opens_only_bound_and_is_a_fault() {
 }
 
 #[test]
-fn beside_an_older_member_a_bound_port_opens_and_is_a_fault() {
-    let cluster = &mut cluster_with("0.9.0");
-    assert_eq!(provide(cluster, service("8080:80"), false), "");
-
-    let faults = provide(cluster, service(BOUND), false);
-
-    assert!(faults.contains("needs vxmesh 0.10 on all hosts in the cluster: upgrade n1 first"), "{faults}");
-    assert_eq!(ports(cluster), ["127.0.0.1:5432->80/tcp"]);
-}
-
-#[test]
 fn a_bound_port_that_cannot_open_is_a_fault() {
-    let cluster = &mut cluster_with("0.10.0");
+    let cluster = &mut cluster();
 
     let mut foreign = service(BOUND);
     foreign["Spec"]["TaskTemplate"]["Networks"] = json!([{"Target": "stock"}]);
@@ -102,7 +91,7 @@ fn an_outdated_task_keeps_its_target_only_for_the_addresses_that_led_there() {
         (BOUND, "5432:81", &[81]),
         (BOUND, "127.0.0.1:5432:81,8080:81", &[81, 81]),
     ] {
-        let cluster = &mut cluster_with("0.10.0");
+        let cluster = &mut cluster();
         provide(cluster, service(before), false);
         let task = ids::endpoint("old");
         cluster.attach(0, &ids::networks("blue")[0], (task, [10, 1, 0, 3].into()), Some(ids::service("db")));

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
-use vxmesh_controlplane::cluster::entry::{EntryVersion, NodeBody, SignedEntry};
+use vxmesh_controlplane::cluster::entry::{EntryKey, EntryVersion, NodeBody, SignedEntry};
 use vxmesh_controlplane::cluster::rpc::{RpcRequest, RpcResponse};
 use vxmesh_controlplane::cluster::secret::identity::NodeIdentity;
 use vxmesh_controlplane::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
@@ -27,7 +27,7 @@ pub(in crate::engine) struct Cluster {
     pub(in crate::engine) nodes: Vec<NodeState>,
 }
 
-const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(super) const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 fn start(n: u8, program: &str, entries: Vec<SignedEntry>) -> NodeState {
     let control = SocketAddr::from(([192, 0, 2, n], 7946));
@@ -55,12 +55,7 @@ fn start(n: u8, program: &str, entries: Vec<SignedEntry>) -> NodeState {
 
 impl Cluster {
     pub(in crate::engine) fn new(size: u8) -> Cluster {
-        Cluster::founded_by(OWN_VERSION, size)
-    }
-
-    /// The first node announces the version `program`.
-    pub(super) fn founded_by(program: &str, size: u8) -> Cluster {
-        let mut first = start(1, program, Vec::new());
+        let mut first = start(1, OWN_VERSION, Vec::new());
         for n in 2..=size {
             let identity = NodeIdentity::from_seed(&[n; 32]);
             let request = RpcRequest::to_join(&identity, start(n, OWN_VERSION, Vec::new()).machine.own());
@@ -71,6 +66,29 @@ impl Cluster {
         let mut cluster = Cluster { nodes: [first].into_iter().chain(others).collect() };
         cluster.gossip();
         cluster
+    }
+
+    /// Restarts a node as the version `program`, and gives the others its new description.
+    pub(super) fn restart_as(&mut self, host: usize, program: &str) {
+        self.restart(host, program, |_| true);
+
+        let me = self.nodes[host].machine.me();
+        let description = self.nodes[host].machine.replica().entry(&EntryKey::Node(me)).unwrap().clone();
+        for node in self.nodes.iter_mut().filter(|node| node.machine.me() != me) {
+            node.machine.merge_entries(NODE_TIME, me, RpcResponse::Entries(vec![description.clone()])).unwrap();
+        }
+        self.gossip();
+    }
+
+    /// Restarts a node without the description of the member `other`, as if that had not arrived yet.
+    pub(super) fn restart_without_description(&mut self, host: usize, other: usize) {
+        let description = EntryKey::Node(self.nodes[other].machine.me());
+        self.restart(host, OWN_VERSION, |entry| entry.key != description);
+    }
+
+    fn restart(&mut self, host: usize, program: &str, is_stored: impl Fn(&SignedEntry) -> bool) {
+        let stored = self.nodes[host].machine.replica().entries().filter(|entry| is_stored(entry)).cloned().collect();
+        self.nodes[host] = start(host as u8 + 1, program, stored);
     }
 
     /// Passes changed entries on until all nodes have them.
@@ -166,7 +184,7 @@ impl Cluster {
                 let known = find_network(&node.tables, &listed.id).map(|network| network.id);
                 let id = known.unwrap_or_else(|| self.create_network(host, &listed.id, &listed.as_new()).id);
                 let node = &mut self.nodes[host];
-                node.set_swarm_of_network(NODE_TIME, &id, &swarm.unwrap()).unwrap();
+                node.set_swarm_of_network(NODE_TIME, &id, &swarm).unwrap();
                 node.revise_network(NODE_TIME, &id, |record| listed.revise(record))
             }
         }

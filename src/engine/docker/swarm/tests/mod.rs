@@ -5,6 +5,7 @@
 mod bound_ports;
 pub(in crate::engine) mod cluster;
 mod model;
+mod unannounced;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -76,10 +77,10 @@ fn check_tables_match(world: &World) {
         assert_eq!(managed, BTreeSet::from_iter(world.live_swarms().map(|swarm| swarm.id.clone())), "{world}");
         let known = tables.networks().filter(|network| network.allocator == AddressAllocator::Engine).map(|n| n.id);
         let known: BTreeSet<Id> = known.chain(tables.services().filter(|s| s.is_of_swarm()).map(|s| s.id)).collect();
-        // A network without an owner may be either swarm's, and workers of an ended swarm remove nothing.
+        // Only the leader of the only swarm removes a network without an owner. Workers of an ended swarm remove nothing.
         let may_stay = |id: &Id| {
             managed.is_empty() && !world.has_host_without_swarm()
-                || managed.len() > 1 && node.swarm_of_network(id).is_none() && tables.get_network(id).is_some()
+                || managed.len() != 1 && node.swarm_of_network(id).is_none() && tables.get_network(id).is_some()
         };
         let left = known.iter().find(|id| !networks.contains(id) && !services.contains(id) && !may_stay(id));
         assert_eq!(left, None, "a record is left over: {world}");
