@@ -15,7 +15,6 @@ fn server_and_hidden_hosts(original: u64, copy: u64) -> World {
     let mut world = World::new(3, 1);
     for host in 0..3 {
         world.kill(host);
-        world.hosts[host].program = env!("CARGO_PKG_VERSION");
         world.hosts[host].is_hidden = host != 0;
         world.start(host);
     }

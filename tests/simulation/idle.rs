@@ -26,7 +26,6 @@ fn idle_cluster(hosts: usize, seed: u64, hidden: Option<usize>) -> World {
     let mut world = World::new(hosts, seed);
     for host in 0..hosts {
         world.kill(host);
-        world.hosts[host].program = env!("CARGO_PKG_VERSION");
         world.hosts[host].is_hidden = hidden == Some(host);
         world.start(host);
     }

@@ -166,9 +166,9 @@ fn copies_of_a_disk_become_different_nodes() {
 }
 
 #[test]
-fn what_a_new_version_adds_waits_for_the_last_host() {
+fn the_level_follows_an_upgrade_host_by_host_and_the_way_back() {
     for seed in 0..if cfg!(debug_assertions) { 5 } else { 40 } {
-        upgrade::upgrade(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        upgrade::host_by_host(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }
 }
 

@@ -15,11 +15,6 @@ const CHANGES: usize = 100;
 #[test]
 fn a_rule_holds_on_ten_hosts_within_three_tenths_of_a_second() {
     let mut world = World::new(HOSTS, 1);
-    for host in 0..HOSTS {
-        world.kill(host);
-        world.hosts[host].program = "0.3.0";
-        world.start(host);
-    }
     storm(&mut world).unwrap();
     world.command(0, Command::Create(None, None));
     world.run(Duration::from_secs(10));

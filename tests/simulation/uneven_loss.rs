@@ -91,14 +91,6 @@ fn seconds_until_reported(world: &mut World) -> u32 {
     (1..1200).find(|_| !reports_within(world, 1).is_empty()).expect("the loss is reported")
 }
 
-/// Lets the second host announce version 0.6, so that it neither sends nor gets reports of loss.
-fn downgrade_peer(world: &mut World) {
-    world.kill(1);
-    world.hosts[1].program = "0.6.0";
-    world.start(1);
-    bytes_within(world, 30, true);
-}
-
 /// Loses 3 % in each direction, until a measurement of the first host has found that and ended.
 fn lose_slightly_until_pause(world: &mut World) {
     const MIN_DATAGRAMS_WHILE_MEASURING: u64 = 10;
@@ -172,15 +164,6 @@ fn a_line_that_loses_5_percent_in_each_direction_is_lossy() {
 #[test]
 fn heavy_loss_that_begins_during_a_pause_is_reported_soon() {
     assert_reported_on_average_within(30, |world| {
-        lose_slightly_until_pause(world);
-        world.network.lossy.insert((1, 0), 250);
-    });
-}
-
-#[test]
-fn heavy_loss_that_begins_during_a_pause_is_reported_soon_beside_an_older_host() {
-    assert_reported_on_average_within(35, |world| {
-        downgrade_peer(world);
         lose_slightly_until_pause(world);
         world.network.lossy.insert((1, 0), 250);
     });

@@ -1,61 +1,71 @@
-//! A cluster of version 0.1 that is upgraded host by host, at 5 % loss, while containers come and go. Each
-//! upgraded host has something to add, of a kind that only this test knows.
+//! Upgrades at 5 % loss, while containers are attached: host by host from the oldest supported release, and with all
+//! daemons stopped from an earlier one. Every host runs this code, and only announces another version.
 
 use std::time::Duration;
 
-use vxmesh_controlplane::cluster::entry::{EntryBody, EntryKey, ExtensionKey, Realm};
 use vxmesh_controlplane::cluster::state::ClusterState;
+use vxmesh_datapath::core::release::Release;
 
 use support::sim::network::Weather;
 use support::sim::scenario::{state, storm};
 use support::sim::work::Command;
 use support::sim::world::World;
 
-const KIND: u16 = u16::MAX;
+const TODAY: &str = env!("CARGO_PKG_VERSION");
 
-fn addition(machine: &ClusterState) -> EntryKey {
-    let (me, realm) = (machine.me(), Realm::Cluster);
-    EntryKey::Extension(ExtensionKey { owner: Some(me), realm, kind: KIND, id: me.id() })
-}
-
-/// Restarts a host with the new version, which writes its addition at each start.
-fn start_new_version(world: &mut World, host: usize) {
-    world.kill(host);
-    world.hosts[host].program = "0.2.0";
-    world.start(host);
-    world.with(host, |machine, clock| {
-        machine.write(clock, addition(machine), Some(EntryBody::Extension(vec![host as u8])));
-    });
-}
-
-/// Checks that nobody has an addition before the last host is upgraded, and that all have all of them soon
-/// afterwards.
-pub(crate) fn upgrade(seed: u64) -> Result<(), String> {
+/// A cluster with a network, and a container on each host. Its hosts then announce `program`.
+fn cluster(seed: u64, program: &str) -> Result<World, String> {
     let hosts = 3 + seed as usize % 4;
     let mut world = World::new(hosts, seed);
     storm(&mut world)?;
-    world.network.weather = Weather { loss: 50, ..Weather::default() };
     world.command(0, Command::Create(None, None));
+    world.run(Duration::from_secs(3));
+    (0..hosts).for_each(|host| attach(&mut world, host));
+    expect_of_all(&mut world, "a container is missing", |machine| machine.endpoints().count() == hosts)?;
+
+    world.network.weather = Weather { loss: 50, ..Weather::default() };
+    (0..hosts).for_each(|host| install(&mut world, host, program));
+    expect_of_all(&mut world, "a version is unknown", |machine| {
+        machine.replica().members().all(|id| machine.release_of(&id) == Release::of(program))
+    })?;
+    Ok(world)
+}
+
+fn install(world: &mut World, host: usize, program: &str) {
+    world.kill(host);
+    world.hosts[host].program = program.to_owned();
+    world.start(host);
+}
+
+fn attach(world: &mut World, host: usize) {
+    let network = world.some_network(host).expect("the host knows the network");
+    world.command(host, Command::Attach(network, None));
+}
+
+/// Runs until `holds` is true for all running members, and fails with `fault` if that takes too long.
+fn expect_of_all(world: &mut World, fault: &str, holds: impl Fn(&ClusterState) -> bool) -> Result<(), String> {
+    let holds_for_all = |world: &World| world.members().all(|(_, machine)| holds(machine));
+    let reached = world.until(Duration::from_millis(100), Duration::from_secs(20), holds_for_all);
+    reached.map(drop).ok_or_else(|| format!("{fault}: {}", state(world)))
+}
+
+/// Checks that the level rises with the last host, and falls when one host goes back.
+pub(crate) fn host_by_host(seed: u64) -> Result<(), String> {
+    let oldest = Release::OLDEST_SUPPORTED.to_string();
+    let mut world = cluster(seed, &oldest)?;
+    let hosts = world.hosts.len();
+
     for host in 0..hosts {
-        if let Some(earlier) = host.checked_sub(1) {
-            let again = world.dice.below(earlier + 1);
-            start_new_version(&mut world, again);
+        attach(&mut world, host);
+        world.run(Duration::from_secs(5));
+        if world.members().any(|(_, machine)| machine.level() != Release::OLDEST_SUPPORTED) {
+            return Err(format!("the level has risen with {host} of {hosts} hosts: {}", state(&world)));
         }
-        let early = |world: &World| world.members().any(|(_, m)| m.replica().has_extensions());
-        for _ in 0..10 {
-            world.run(Duration::from_millis(200));
-            if let Some(network) = world.some_network(host) {
-                world.command(host, Command::Attach(network, None));
-            }
-            if early(&world) {
-                return Err(format!("{host} of {hosts} hosts are upgraded: {}", state(&world)));
-            }
-        }
-        start_new_version(&mut world, host);
+        install(&mut world, host, TODAY);
     }
-    let keys: Vec<EntryKey> = world.members().map(|(_, machine)| addition(machine)).collect();
-    let complete = |machine: &ClusterState| keys.iter().all(|key| machine.replica().get(key).is_some());
-    let all = |world: &World| world.members().all(|(_, machine)| complete(machine));
-    let told = world.until(Duration::from_millis(100), Duration::from_secs(20), all);
-    told.map(drop).ok_or_else(|| format!("additions are missing: {}", state(&world)))
+    expect_of_all(&mut world, "the level has not risen", |machine| machine.level() == Release::of(TODAY))?;
+
+    install(&mut world, 0, &oldest);
+    expect_of_all(&mut world, "the level has not fallen", |machine| machine.level() == Release::OLDEST_SUPPORTED)?;
+    expect_of_all(&mut world, "a container is missing", |machine| machine.endpoints().count() == 2 * hosts)
 }

@@ -39,7 +39,7 @@ fn node(n: u8) -> NodeBody {
         vtep: control.ip(),
         control,
         mtu: 1500,
-        program: "1".into(),
+        program: env!("CARGO_PKG_VERSION").into(),
         floor: EntryVersion(0),
         exchange: [0; 32],
         start: 0,
@@ -69,6 +69,12 @@ fn pair() -> [NodeState; 2] {
     first.update_tables(NOW);
     let entries = first.machine.replica().entries().cloned().collect();
     [first, start(2, entries)]
+}
+
+/// Lets a host announce another version of its program.
+fn run_version(host: &mut NodeState, program: &str) {
+    host.machine.describe(NodeBody { program: program.into(), ..host.machine.own().clone() });
+    host.update_tables(NOW);
 }
 
 /// Makes a decision for which the host needs nobody else.

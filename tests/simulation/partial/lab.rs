@@ -34,19 +34,14 @@ pub(super) struct PartialLab {
 }
 
 impl PartialLab {
-    pub(super) fn new(seed: u64, programs: &[&'static str]) -> PartialLab {
-        let mut world = World::new(programs.len(), seed);
-        for (host, program) in programs.iter().enumerate() {
-            world.kill(host);
-            world.hosts[host].program = program;
-            world.start(host);
-        }
+    pub(super) fn new(seed: u64, hosts: usize) -> PartialLab {
+        let mut world = World::new(hosts, seed);
         storm(&mut world).unwrap();
 
         world.command(0, Command::Create(None, None));
         world.run(Duration::from_secs(3));
         let network = world.some_network(0).unwrap();
-        let clients = 0..programs.len();
+        let clients = 0..hosts;
         for host in clients.chain([BACKEND_HOST, BACKEND_HOST, SPARE_HOST]) {
             world.command(host, Command::Attach(network, None));
             world.run(Duration::from_millis(500));

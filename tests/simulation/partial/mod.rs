@@ -21,8 +21,6 @@ use vxmesh_datapath::core::balance::BackendHealth;
 
 use lab::{BACKEND_HOST, PartialLab, SPARE_HOST, STEP, Service};
 
-const TODAY: &str = env!("CARGO_PKG_VERSION");
-
 fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
@@ -66,31 +64,29 @@ fn partial_faults_are_survived_or_named() {
 }
 
 #[test]
-fn closed_tcp_is_a_problem_on_both_sides_also_with_an_earlier_release() {
-    for program in [TODAY, "0.4.0"] {
-        let mut lab = PartialLab::new(1, &[TODAY, program, TODAY]);
-        close_tcp_of_backend_host(&mut lab);
-        let is_named = |lab: &mut PartialLab| {
-            let is_named_by = |host| lab.symptoms(host) == ["behind host-1"];
-            !lab.symptoms(BACKEND_HOST).is_empty() && (is_named_by(0) || is_named_by(SPARE_HOST))
-        };
-        assert_within(&mut lab, seconds(if program == TODAY { 35 } else { 60 }), is_named);
+fn closed_tcp_is_a_problem_on_both_sides() {
+    let mut lab = PartialLab::new(1, 3);
+    close_tcp_of_backend_host(&mut lab);
+    let is_named = |lab: &mut PartialLab| {
+        let is_named_by = |host| lab.symptoms(host) == ["behind host-1"];
+        !lab.symptoms(BACKEND_HOST).is_empty() && (is_named_by(0) || is_named_by(SPARE_HOST))
+    };
+    assert_within(&mut lab, seconds(35), is_named);
 
-        lab.world.network.heal();
-        assert_within(&mut lab, seconds(10), has_no_symptoms);
-    }
+    lab.world.network.heal();
+    assert_within(&mut lab, seconds(10), has_no_symptoms);
 }
 
 #[test]
 fn a_host_that_only_takes_no_connections_syncs_by_its_own() {
-    let mut lab = PartialLab::new(1, &[TODAY; 8]);
+    let mut lab = PartialLab::new(1, 8);
     lab.world.network.tcp_closed = (0..8).map(|other| (other, BACKEND_HOST)).collect();
     assert_always(&mut lab, seconds(90), has_no_symptoms);
 }
 
 #[test]
 fn a_host_with_a_full_disk_confirms_no_rule_and_tells_of_its_backends() {
-    let mut lab = PartialLab::new(1, &[TODAY; 3]);
+    let mut lab = PartialLab::new(1, 3);
     lab.world.hosts[BACKEND_HOST].disk_full = true;
     lab.health = BackendHealth::Unhealthy;
     assert_within(&mut lab, seconds(3), |lab| lab.backend_hosts(0, Service::Double) == [SPARE_HOST].into());
@@ -104,17 +100,8 @@ fn a_host_with_a_full_disk_confirms_no_rule_and_tells_of_its_backends() {
 }
 
 #[test]
-fn an_earlier_release_is_sent_no_report() {
-    let mut lab = PartialLab::new(1, &["0.4.0", TODAY, TODAY]);
-    lab.world.hosts[BACKEND_HOST].disk_full = true;
-    lab.health = BackendHealth::Unhealthy;
-    lab.run(seconds(5));
-    assert_eq!((lab.machine(0).failed_disks().count(), lab.machine(SPARE_HOST).failed_disks().count()), (0, 1));
-}
-
-#[test]
 fn a_dead_host_is_left_at_once_if_there_is_another_and_else_after_half_a_minute() {
-    let mut lab = PartialLab::new(1, &[TODAY; 3]);
+    let mut lab = PartialLab::new(1, 3);
     lab.world.kill(BACKEND_HOST);
     assert_within(&mut lab, seconds(5), |lab| lab.backend_hosts(0, Service::Double) == [SPARE_HOST].into());
     assert_always(&mut lab, seconds(28), |lab| lab.backend_hosts(0, Service::Single) == [BACKEND_HOST].into());
@@ -123,7 +110,7 @@ fn a_dead_host_is_left_at_once_if_there_is_another_and_else_after_half_a_minute(
 
 #[test]
 fn a_restart_revives_no_dead_backend() {
-    let mut lab = PartialLab::new(1, &[TODAY; 3]);
+    let mut lab = PartialLab::new(1, 3);
     lab.world.kill(BACKEND_HOST);
     lab.world.network.cut.insert((0, BACKEND_HOST));
     lab.run(seconds(10));
@@ -136,7 +123,7 @@ fn a_restart_revives_no_dead_backend() {
 
 #[test]
 fn loss_in_one_direction_is_measured_at_both_ends() {
-    let mut lab = PartialLab::new(1, &[TODAY; 3]);
+    let mut lab = PartialLab::new(1, 3);
     lab.world.network.lossy.insert((BACKEND_HOST, 0), 300);
     assert_within(&mut lab, seconds(40), |lab| lab.symptoms(0) == ["lossy host-1"]);
     lab.run(seconds(20));
@@ -157,7 +144,7 @@ fn loss_in_one_direction_is_measured_at_both_ends() {
 
 #[test]
 fn hosts_without_cpu_time_and_a_little_loss_have_no_symptoms() {
-    let mut lab = PartialLab::new(1, &[TODAY; 5]);
+    let mut lab = PartialLab::new(1, 5);
     lab.world.network.weather.loss = 10;
     for host in &mut lab.world.hosts {
         host.lag = seconds(3);
@@ -167,7 +154,7 @@ fn hosts_without_cpu_time_and_a_little_loss_have_no_symptoms() {
 
 #[test]
 fn a_round_trip_that_rises_is_noted_only_with_an_upload() {
-    let mut lab = PartialLab::new(1, &[TODAY; 3]);
+    let mut lab = PartialLab::new(1, 3);
     let target = lab.machine(BACKEND_HOST).own().vtep;
     lab.world.with(0, |machine, _| machine.set_upload_targets([target].into()));
     assert_always(&mut lab, seconds(10), |lab| lab.machine(0).most_raised_rtt().is_none());

@@ -75,7 +75,7 @@ struct PartialRun {
 
 /// The first [`FAULT_KINDS`] seeds have each kind of fault with a restart, and the next ones without.
 pub(super) fn run(seed: u64) {
-    let mut lab = PartialLab::new(seed, &vec![env!("CARGO_PKG_VERSION"); 3 + seed as usize % 3]);
+    let mut lab = PartialLab::new(seed, 3 + seed as usize % 3);
     let dice = &mut lab.world.dice;
     let way = dice.pick(&[FaultDirection::In, FaultDirection::Out, FaultDirection::Both]).unwrap();
     let stall = dice.millis(1000, 9900);

@@ -270,12 +270,6 @@ impl World {
     }
 
     pub(super) fn admitted(&mut self, host: usize, response: Option<RpcResponse>) {
-        // The level may have risen while a host of an earlier release was no member. Its user does as the refusal says.
-        if matches!(&response, Some(RpcResponse::Refused(why)) if why.contains("or later: install")) {
-            self.kill(host);
-            self.hosts[host].program = env!("CARGO_PKG_VERSION");
-            return self.restart(host);
-        }
         let Some(RpcResponse::Entries(entries)) = response else {
             let pause = self.dice.millis(200, 1500);
             return self.after(host, pause, What::Join);

@@ -120,10 +120,9 @@ pub fn departures_beside_a_dead_host(seed: u64) -> Result<(), String> {
     world.succeed(0, Command::Create(None, None))
 }
 
-/// A cluster of this release, whose first host has created a network.
+/// A cluster whose first host has created a network.
 fn fleet(seed: u64, hosts: usize, subnet: &str) -> Result<(World, Id), String> {
     let mut world = World::new(hosts, seed);
-    world.upgrade_all();
     storm(&mut world)?;
     world.succeed(0, Command::Create(None, subnet.parse().ok()))?;
     world.wait("not all vote", |w| w.agree() && w.members().all(|(_, m)| m.voters().len() == hosts.min(7)))?;
@@ -132,15 +131,6 @@ fn fleet(seed: u64, hosts: usize, subnet: &str) -> Result<(World, Id), String> {
 }
 
 impl World {
-    /// Restarts all hosts with this release.
-    pub fn upgrade_all(&mut self) {
-        for host in 0..self.hosts.len() {
-            self.kill(host);
-            self.hosts[host].program = env!("CARGO_PKG_VERSION");
-            self.start(host);
-        }
-    }
-
     /// Names numbers that no member owns or transfers, by each member's own entries.
     pub fn ownerless(&self) -> Option<String> {
         let (_, machine) = self.members().next()?;

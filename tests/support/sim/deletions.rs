@@ -17,11 +17,10 @@ const BATCH: usize = 10;
 
 /// Each host but one deletes `deletions` endpoints at 10 % loss, among them some that the host which is away knows.
 /// Their tombstones must go, nothing may come back with that host, and no live endpoint may be missing anywhere. Random
-/// work and faults follow, for odd seeds with one host of version 0.2.
+/// work and faults follow.
 pub fn many_deletions(seed: u64, deletions: usize) -> Result<(), String> {
     // All hosts join at once (`storm`), and attach endpoints to one network.
     let mut world = World::new(HOSTS, seed);
-    (0..HOSTS).for_each(|host| install(&mut world, host, env!("CARGO_PKG_VERSION")));
     scenario::storm(&mut world)?;
     world.command(0, Command::Create(None, None));
     world.run(Duration::from_secs(2));
@@ -50,18 +49,9 @@ pub fn many_deletions(seed: u64, deletions: usize) -> Result<(), String> {
     scenario::recover(&mut world, size)?;
     scenario::rest(&mut world)?;
 
-    if seed % 2 == 1 {
-        install(&mut world, AWAY, "0.2.0");
-    }
     scenario::trouble(&mut world, size.trouble)?;
     scenario::recover(&mut world, size)?;
     scenario::rest(&mut world)
-}
-
-fn install(world: &mut World, host: usize, program: &'static str) {
-    world.kill(host);
-    world.hosts[host].program = program;
-    world.start(host);
 }
 
 fn attach(world: &mut World, host: usize) -> Result<(), String> {

@@ -51,7 +51,6 @@ impl World {
         self.hosts[0].joined = false;
         for host in 0..self.hosts.len() {
             self.kill(host);
-            self.hosts[host].program = env!("CARGO_PKG_VERSION");
             self.hosts[host].disk.clear();
             self.hosts[host].round.list = list.to_vec();
             self.after(host, LOOK_INTERVAL, What::Look);

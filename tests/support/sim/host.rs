@@ -74,7 +74,7 @@ pub struct Host {
     pub profile: NodeProfile,
     name: String,
     /// The version of the host's program from the next start on.
-    pub program: &'static str,
+    pub program: String,
     /// The start of the process, from which the host's own clock counts.
     epoch: Now,
     /// The world's time at which the next tick is due.
@@ -113,7 +113,7 @@ impl Host {
             is_hidden: false,
             profile: NodeProfile::default(),
             name: format!("host-{index}"),
-            program: "0.1.0",
+            program: env!("CARGO_PKG_VERSION").to_owned(),
             epoch: Now::ZERO,
             wake: None,
             asleep: Now::ZERO,
@@ -183,7 +183,7 @@ impl Host {
             vtep: self.address.ip(),
             control: self.address,
             mtu: 1500,
-            program: self.program.to_owned(),
+            program: self.program.clone(),
             floor: EntryVersion::default(),
             exchange: [0; 32],
             start: dice.below(usize::MAX) as u64,

@@ -79,7 +79,7 @@ fn start(seed: u64, servers: usize, is_intermittent: bool, has_direct_paths: boo
     world.network.has_direct_paths = has_direct_paths;
     world.hosts[servers..].iter_mut().for_each(|host| host.is_hidden = true);
     world.hosts[servers + 1].profile.intermittent = is_intermittent;
-    world.upgrade_all();
+    world.restart_all();
     storm(&mut world)?;
     world.run(USER_PATIENCE);
     let voters = world.machine(0).voters();

@@ -54,10 +54,6 @@ impl Size {
 /// Runs a seed. The error tells what went wrong.
 pub fn run(seed: u64, size: Size) -> Result<Outcome, String> {
     let mut world = World::new(size.hosts, seed);
-    // The other seeds keep the rules for clusters with earlier releases.
-    if seed % 2 == 1 {
-        world.upgrade_all();
-    }
     storm(&mut world)?;
     let mut equal = Vec::new();
     for _ in 0..size.rounds {

@@ -461,6 +461,14 @@ impl World {
         self.started(host);
     }
 
+    /// Restarts all hosts, so that their changed options take effect.
+    pub fn restart_all(&mut self) {
+        for host in 0..self.hosts.len() {
+            self.kill(host);
+            self.start(host);
+        }
+    }
+
     /// Starts a host with a copy of another host's disk.
     pub fn start_copy(&mut self, of: usize, host: usize) {
         self.kill(host);

@@ -1,4 +1,4 @@
-//! Options that need hosts of version 0.2.
+//! Settings that extensions carry: allowed addresses, many ports, and the state of an engine's service.
 
 use ipnet::IpNet;
 use vxmesh_datapath::core::balance::Scheduler;
@@ -7,12 +7,6 @@ use super::*;
 use crate::cluster::entry::Realm;
 use crate::cluster::replica;
 use crate::tables::{Mode, Protocol, Published, ServiceRecord};
-
-/// Makes a host's program one that knows extensions.
-fn upgrade(host: &mut NodeState, n: u8) {
-    host.machine.describe(NodeBody { program: "0.2.0".into(), ..node(n) });
-    host.update_tables(NOW);
-}
 
 /// Begins to attach endpoint `n`, which may use further addresses.
 fn try_allow(host: &mut NodeState, network: &Id, n: u8, allowed: &[&str]) -> Result<EndpointRecord, String> {
@@ -41,17 +35,7 @@ fn tell(from: &NodeState, to: &mut NodeState) {
 }
 
 #[test]
-fn further_addresses_wait_for_the_last_upgrade() {
-    let [mut host, _] = pair();
-    let network = create(&mut host, "web", "10.1.0.0/24");
-    upgrade(&mut host, 1);
-    let why = try_allow(&mut host, &network, 1, &["10.1.0.100/32"]).unwrap_err();
-    assert!(why.contains("--allow-address needs vxmesh 0.2") && why.contains("upgrade n2"), "{why}");
-    assert!(try_allow(&mut host, &network, 2, &[]).is_ok());
-}
-
-#[test]
-fn a_port_on_several_hosts_waits_for_the_last_upgrade() {
+fn a_port_can_be_published_on_several_hosts() {
     let [mut one, mut other] = pair();
     let network = create(&mut one, "web", "10.1.0.0/24");
     let publish = |host: &mut NodeState, n: u8| {
@@ -67,11 +51,7 @@ fn a_port_on_several_hosts_waits_for_the_last_upgrade() {
     };
     publish(&mut one, 5).unwrap();
     tell(&one, &mut other);
-    let why = publish(&mut other, 6).unwrap_err();
-    assert!(why.contains("port 80/tcp on several hosts needs vxmesh 0.2"), "{why}");
-    upgrade(&mut one, 1);
-    tell(&one, &mut other);
-    upgrade(&mut other, 2);
+
     // Only the address is missing.
     let why = publish(&mut other, 6).unwrap_err();
     assert!(why.starts_with("Share"), "{why}");
@@ -99,24 +79,8 @@ fn with_ports(count: u16, network: Id) -> ServiceRecord {
 }
 
 #[test]
-fn thousands_of_ports_wait_for_the_last_upgrade() {
-    let [mut host, _] = pair();
-    let network = create(&mut host, "web", "10.1.0.0/24");
-    upgrade(&mut host, 1);
-    let many = with_ports(65, network);
-    let refused = Allocation::new(|host: &mut NodeState, now| host.create_service(now, &many));
-    let why = { refused }.next(&mut host, NOW).unwrap_err().to_string();
-    assert!(why.contains("more than 64 ports") && why.contains("upgrade n2"), "{why}");
-    // Hosts of version 0.1 read so many.
-    let few = with_ports(64, network);
-    decide(&mut host, |host, now| host.create_service(now, &few));
-    assert!(!host.machine.replica().has_extensions());
-}
-
-#[test]
 fn thousands_of_ports_reach_all_hosts_as_ranges() {
     let mut host = start(1, Vec::new());
-    upgrade(&mut host, 1);
     let network = create(&mut host, "web", "10.1.0.0/24");
     let service = with_ports(2000, network);
     decide(&mut host, |host, now| host.create_service(now, &service));
@@ -141,7 +105,6 @@ fn thousands_of_ports_reach_all_hosts_as_ranges() {
 #[test]
 fn an_allowed_address_is_nobodys_own() {
     let mut host = start(1, Vec::new());
-    upgrade(&mut host, 1);
     let network = create(&mut host, "web", "10.1.0.0/24");
     let first = allow(&mut host, &network, 1, &["10.1.0.3/32", "172.16.0.0/16"]);
     assert_eq!(first.allowed.len(), 2);
@@ -169,7 +132,6 @@ fn an_allowed_address_is_nobodys_own() {
 #[test]
 fn other_hosts_and_the_next_daemon_know_allowed_addresses() {
     let mut host = start(1, Vec::new());
-    upgrade(&mut host, 1);
     let network = create(&mut host, "web", "10.1.0.0/24");
     let endpoint = allow(&mut host, &network, 1, &["10.1.0.100/32"]);
     let mut other = start(2, Vec::new());
@@ -183,7 +145,6 @@ fn other_hosts_and_the_next_daemon_know_allowed_addresses() {
 #[test]
 fn an_engines_service_reaches_all_hosts_with_ports_in_any_order_and_stopping_tasks() {
     let mut host = start(1, Vec::new());
-    upgrade(&mut host, 1);
     let network = create(&mut host, "web", "10.1.0.0/24");
     let mut service = with_ports(2000, network);
     service.published.reverse();
@@ -206,15 +167,12 @@ fn an_engines_service_reaches_all_hosts_with_ports_in_any_order_and_stopping_tas
 }
 
 #[test]
-fn the_ingress_network_is_isolated_after_the_last_upgrade() {
+fn the_ingress_network_of_swarm_is_isolated() {
     let mut host = start(1, Vec::new());
     let id = create(&mut host, "vxmesh-ingress", "10.1.0.0/24");
     let mut network = host.tables.get_network(&id).unwrap().clone();
+    assert!(!host.tables.is_isolated(&network));
+
     network.allocator = crate::tables::AddressAllocator::Engine;
-    for (program, is_isolated) in [("0.2.0", false), ("0.3.0", true)] {
-        host.machine.describe(NodeBody { program: program.into(), ..node(1) });
-        // As at a daemon's start: `describe` alone reports no change.
-        host.rebuild_tables(NOW);
-        assert_eq!(host.tables.is_isolated(&network), is_isolated, "{program}");
-    }
+    assert!(host.tables.is_isolated(&network));
 }

@@ -6,20 +6,8 @@ use super::*;
 use crate::manifest::{ManifestPlan, ManifestRequest, ManifestStep, export};
 use crate::tables::{AddressAllocator, ServiceCreate};
 
-/// The first host after an upgrade to this version, with the service `db` on the network `old`.
-fn with_service(before: NodeState) -> NodeState {
-    let node = NodeBody { program: "0.3.0".into(), ..node(1) };
-    let entries = before.machine.replica().entries().cloned().collect();
-    let start = ClusterStart {
-        identity: identity(1),
-        origin: IdentityOrigin::Made,
-        node: node.clone(),
-        generation: 1,
-        entries,
-    };
-    let mut host = NodeState::new(ClusterState::new(NOW, start, [1; 32], [1; 16]), before.tables, BTreeMap::new());
-    host.machine.describe(node);
-    host.rebuild_tables(NOW);
+/// Gives a host the service `db` on the network `old`.
+fn with_service(mut host: NodeState) -> NodeState {
     let network = create(&mut host, "old", "10.1.0.0/24");
     let service = ServiceCreate { name: "db".into(), ..ServiceCreate::default() };
     let service = service.record(Id([5; 32]), String::new(), vec![network]);
@@ -71,7 +59,10 @@ fn pruning_comes_last_unless_a_successor_needs_the_place() {
 
 #[test]
 fn rules_are_refused_beforehand_while_a_member_would_not_obey_them() {
-    let [host, _older] = pair();
+    let mut hosts = pair();
+    run_version(&mut hosts[1], "0.2.0");
+    updates::sync(&mut hosts);
+    let [host, _] = hosts;
     let refusals = plan(&with_service(host), &with_rules(), false).outcome.refusals;
     assert!(refusals.len() == 2 && refusals.iter().all(|it| it.message.contains("upgrade n2")), "{refusals:?}");
 }

@@ -31,15 +31,9 @@ pub(super) fn sync(hosts: &mut [NodeState; 2]) {
     [0, 1, 0, 1, 0, 1].into_iter().for_each(|from| send(hosts, from, |_| true));
 }
 
-fn run_version(host: &mut NodeState, program: &str) {
-    host.machine.describe(NodeBody { program: program.into(), ..host.machine.own().clone() });
-    host.update_tables(NOW);
-}
-
-/// Two hosts of this version, with a network and the service `shop`. Each owns a part of the subnet.
+/// Two hosts, with a network and the service `shop`. Each owns a part of the subnet.
 pub(super) fn cluster() -> ([NodeState; 2], Id) {
     let mut hosts = pair();
-    hosts.iter_mut().for_each(|host| run_version(host, "0.3.0"));
     let network = create(&mut hosts[0], "red", "10.1.0.0/24");
     let service =
         ServiceCreate { name: "shop".into(), ..ServiceCreate::default() }.record(SHOP, String::new(), vec![network]);

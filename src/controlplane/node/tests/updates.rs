@@ -10,11 +10,6 @@ use crate::tables::{Published, ServiceCreate, ServiceRecord};
 
 const SHOP: Id = Id([5; 32]);
 
-fn run_version(host: &mut NodeState, program: &str) {
-    host.machine.describe(NodeBody { program: program.into(), ..host.machine.own().clone() });
-    host.update_tables(NOW);
-}
-
 /// Exchanges entries until both hosts have the same.
 pub(super) fn sync(hosts: &mut [NodeState; 2]) {
     for from in [0, 1, 0, 1, 0, 1] {
@@ -25,10 +20,9 @@ pub(super) fn sync(hosts: &mut [NodeState; 2]) {
     assert!(hosts[0].machine.replica().digests().eq(hosts[1].machine.replica().digests()));
 }
 
-/// Two hosts of this version with a network and a service. The second owns 10.3.0.0/16.
+/// Two hosts with a network and a service. The second owns 10.3.0.0/16.
 pub(super) fn shop() -> ([NodeState; 2], Id) {
     let mut hosts = pair();
-    hosts.iter_mut().for_each(|host| run_version(host, "0.3.0"));
     let network = create(&mut hosts[0], "web", "10.1.0.0/24");
     let service = ServiceCreate { name: "shop".into(), aliases: vec!["old".into()], ..ServiceCreate::default() };
     let service = service.record(SHOP, String::new(), vec![network]);

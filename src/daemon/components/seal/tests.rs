@@ -34,7 +34,7 @@ fn host(n: u8) -> ClusterState {
         vtep: vtep(n),
         control: SocketAddr::new(vtep(n), 7946),
         mtu: 1500,
-        program: "1".into(),
+        program: env!("CARGO_PKG_VERSION").into(),
         floor: EntryVersion(0),
         exchange: [0; 32],
         start: 0,

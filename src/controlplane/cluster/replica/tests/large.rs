@@ -60,7 +60,7 @@ fn a_network_of_a_hundred_thousand_endpoints_converges() {
 #[test]
 #[ignore = "slow: the gate runs it"]
 fn a_sync_by_buckets_goes_on_in_parts() {
-    let mut replicas = current_cluster(2);
+    let mut replicas = cluster(2);
     for n in 0..4400 {
         replicas[n as usize % 2].write(endpoint_key(1 + (n % 2) as u8, n), Some(endpoint(1)));
     }

@@ -18,7 +18,7 @@ fn network_key(n: u16) -> EntryKey {
 #[test]
 fn a_list_deletes_what_the_tombstones_did_and_nothing_else() {
     for [asks, answers] in [[0, 1], [1, 0]] {
-        let mut replicas = current_cluster(2);
+        let mut replicas = cluster(2);
         let (owner, away) = pair(&mut replicas, 0, 1).unwrap();
         (0..=20).for_each(|n| write_endpoint(owner, n, true));
         sync(owner, away);
@@ -44,7 +44,7 @@ fn a_list_deletes_what_the_tombstones_did_and_nothing_else() {
 
 #[test]
 fn a_burst_of_deletions_is_listed_at_once_and_signs_no_live_entry_again() {
-    let mut replica = current_cluster(1).remove(0);
+    let mut replica = cluster(1).remove(0);
     write_endpoint(&mut replica, u16::MAX, true);
     let kept = replica.entry(&endpoint_key(1, u16::MAX)).cloned();
     for n in 0..OWN_TOMBSTONE_THRESHOLD as u16 {
@@ -61,7 +61,7 @@ fn a_burst_of_deletions_is_listed_at_once_and_signs_no_live_entry_again() {
 
 #[test]
 fn lists_wait_for_the_last_member() {
-    let mut replicas = current_cluster(2);
+    let mut replicas = cluster(2);
     replicas[1].write(EntryKey::Node(id(2)), Some(node_of_release("0.2.0")));
     let (new, old) = pair(&mut replicas, 0, 1).unwrap();
     sync(new, old);
@@ -75,7 +75,7 @@ fn lists_wait_for_the_last_member() {
 
 #[test]
 fn a_deleted_network_stays_away_after_more_deletions_than_there_are_tombstones() {
-    let mut replicas = current_cluster(2);
+    let mut replicas = cluster(2);
     let (busy, away) = pair(&mut replicas, 0, 1).unwrap();
     let (gone, kept) = (EntryKey::Network(Id([1; 32])), EntryKey::Network(Id([2; 32])));
     away.write(gone, Some(network(1, "gone")));
@@ -104,7 +104,7 @@ fn a_deleted_network_stays_away_after_more_deletions_than_there_are_tombstones()
 
 #[test]
 fn a_list_deletes_nothing_that_its_author_could_not() {
-    let mut replicas = current_cluster(2);
+    let mut replicas = cluster(2);
     write_endpoint(&mut replicas[0], 1, true);
     let before = all(&replicas[0]);
     let list = KeyList::new(EntryVersion(90), before.iter().map(|entry| &entry.key));
@@ -125,7 +125,7 @@ fn a_list_deletes_nothing_that_its_author_could_not() {
 
 #[test]
 fn what_a_restored_host_writes_outlasts_its_later_list() {
-    let mut replicas = current_cluster(2);
+    let mut replicas = cluster(2);
     let (owner, other) = pair(&mut replicas, 0, 1).unwrap();
     write_endpoint(owner, 1, true);
     let backup = all(owner);
@@ -155,7 +155,7 @@ fn the_longest_list_fits_an_entry_and_its_bytes_stay() {
 
 #[test]
 fn a_list_of_deleted_keys_outlasts_its_author_as_its_tombstones_do() {
-    let mut replica = current_cluster(1).remove(0);
+    let mut replica = cluster(1).remove(0);
     let by_forgotten_node = |key, body| identity(9).sign_entry(key, EntryVersion(20), body);
     let list = KeyList::new(EntryVersion(10), [network_key(1)].iter());
     let deleted_keys = by_forgotten_node(list.deleted_keys_key(), Some(list.body()));

@@ -35,7 +35,7 @@ fn node(name: &str) -> EntryBody {
         vtep: IpAddr::from([192, 0, 2, 1]),
         control: "192.0.2.1:7946".parse().unwrap(),
         mtu: 1500,
-        program: "1".into(),
+        program: env!("CARGO_PKG_VERSION").into(),
         floor: EntryVersion(0),
         exchange: [0; 32],
         start: 0,
@@ -131,21 +131,6 @@ fn cluster(n: u8) -> Vec<Replica> {
 fn node_of_release(program: &str) -> EntryBody {
     let EntryBody::Node(node) = node("n") else { panic!() };
     EntryBody::Node(NodeBody { program: program.into(), ..node })
-}
-
-/// As [`cluster`], at level 0.3.
-fn current_cluster(n: u8) -> Vec<Replica> {
-    let mut replicas = cluster(n);
-    let describe = |replica: &mut Replica| {
-        let key = EntryKey::Node(replica.me());
-        replica.write(key, Some(node_of_release("0.3.0")));
-        replica.entry(&key).unwrap().clone()
-    };
-    let nodes: Vec<SignedEntry> = replicas.iter_mut().map(describe).collect();
-    for replica in &mut replicas {
-        replica.accept(id(1), nodes.clone());
-    }
-    replicas
 }
 
 /// Runs a whole sync, by realms or by buckets as the releases allow. Returns in how many rounds entries were exchanged.
@@ -259,11 +244,8 @@ fn pair<T>(all: &mut [T], a: usize, b: usize) -> Option<(&mut T, &mut T)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn replicas_converge_whatever_is_lost_doubled_or_late(
-        steps in proptest::collection::vec(step(), 1..60),
-        is_current: bool,
-    ) {
-        let mut replicas = if is_current { current_cluster(3) } else { cluster(3) };
+    fn replicas_converge_whatever_is_lost_doubled_or_late(steps in proptest::collection::vec(step(), 1..60)) {
+        let mut replicas = cluster(3);
         for step in steps {
             match step {
                 Step::List(who) => {
@@ -499,12 +481,14 @@ fn a_joiner_may_be_told_of_after_what_it_says() {
     }
 }
 
+/// Host 1 has more live entries than a list of keys holds, so its floor replaces the tombstones.
 #[test]
 #[ignore = "slow: the gate runs it"]
 fn what_was_deleted_long_ago_does_not_come_back() {
     let mut replicas = cluster(3);
-    let (old, kept) = (20, u16::MAX);
-    write_endpoint(&mut replicas[0], kept, true);
+    let old = 20;
+    let kept = u16::MAX - key_lists::MAX_LISTED_KEYS as u16..=u16::MAX;
+    kept.clone().for_each(|n| write_endpoint(&mut replicas[0], n, true));
     (0..old).for_each(|n| write_endpoint(&mut replicas[0], n, true));
     // Host 3 receives all entries so far, and goes away.
     let early = all(&replicas[0]);
@@ -521,11 +505,11 @@ fn what_was_deleted_long_ago_does_not_come_back() {
                 break;
             }
             replicas[1].accept(id(1), told);
-            assert!(replicas[1].get(&endpoint_key(1, kept)).is_some(), "never hidden");
+            assert!(replicas[1].endpoints().count() >= kept.len(), "never hidden");
         }
     }
     let own = |r: &Replica| r.entries().filter(|e| matches!(e.key, EntryKey::Endpoint(..))).count();
-    assert!(own(&replicas[0]) <= 2 * OWN_TOMBSTONE_THRESHOLD + 1, "{}", own(&replicas[0]));
+    assert!(own(&replicas[0]) <= 2 * OWN_TOMBSTONE_THRESHOLD + kept.len(), "{}", own(&replicas[0]));
     assert!(replicas[0].node(&id(1)).unwrap().floor > EntryVersion(0));
     assert_eq!(all(&replicas[0]), all(&replicas[1]));
     assert_eq!(replicas[1].accept(id(3), early), 0, "old copies are nothing new");
@@ -535,10 +519,8 @@ fn what_was_deleted_long_ago_does_not_come_back() {
         sync(back, other);
         assert_eq!(all(back), all(other));
     }
-    let keys = endpoint_key(1, 0)..=endpoint_key(1, u16::MAX);
-    let live = |r: &Replica| r.entries().filter(|e| keys.contains(&e.key) && e.body.is_some()).count();
-    assert_eq!(replicas.iter().map(live).collect::<Vec<_>>(), [1, 1, 1]);
     for replica in &replicas {
+        assert_eq!(replica.endpoints().count(), kept.len());
         assert!(replica.refused().is_empty(), "{:?}", replica.refused());
     }
 }

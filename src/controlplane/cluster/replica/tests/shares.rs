@@ -31,7 +31,7 @@ fn insert_many(replica: &mut Replica, owner: u8, count: u16, body: &Option<Entry
 
 #[test]
 fn a_write_that_does_not_fit_is_refused_after_a_warning_and_containers_still_start() {
-    let mut replicas = current_cluster(2);
+    let mut replicas = cluster(2);
     let (writer, other) = pair(&mut replicas, 0, 1).unwrap();
     for replica in [&mut *writer, &mut *other] {
         replica.budget.limits[0].pool = 10 << 20;
@@ -60,7 +60,7 @@ fn a_write_that_does_not_fit_is_refused_after_a_warning_and_containers_still_sta
 
 #[test]
 fn the_budget_grows_with_the_members_unless_one_runs_an_earlier_version() {
-    let mut replica = current_cluster(1).remove(0);
+    let mut replica = cluster(1).remove(0);
     let EntryBody::Endpoint(body) = endpoint(1) else { panic!() };
     let body = Some(EntryBody::Endpoint(EndpointBody { aliases: vec!["a".repeat(63); 60], ..body }));
     for n in 2..=120 {
@@ -82,7 +82,7 @@ fn the_budget_grows_with_the_members_unless_one_runs_an_earlier_version() {
 
 #[test]
 fn tombstones_and_floods_take_no_room_from_a_share() {
-    let mut replica = current_cluster(3).remove(0);
+    let mut replica = cluster(3).remove(0);
     let live = |owner, n| identity(owner).sign_entry(endpoint_key(owner, n), EntryVersion(60), Some(endpoint(owner)));
     let cost = budget::cost(&live(2, 0));
     replica.budget.share = 20 * cost;
@@ -100,7 +100,7 @@ fn tombstones_and_floods_take_no_room_from_a_share() {
 
 #[test]
 fn the_shares_of_made_up_members_have_a_limit_together() {
-    let mut replica = current_cluster(3).remove(0);
+    let mut replica = cluster(3).remove(0);
     let live = |owner, n| identity(owner).sign_entry(endpoint_key(owner, n), EntryVersion(90), Some(endpoint(owner)));
     let limit = replica.budget.used(BudgetAccount::Live).total + 30 * budget::cost(&live(2, 0));
     replica.budget.limits[0].total = limit;
@@ -120,7 +120,7 @@ fn entries_cost_as_much_as_in_released_versions() {
     let cost = |(key, body)| budget::cost(&identity(1).sign_entry(key, EntryVersion(60), body));
 
     assert_eq!(cost((EntryKey::Member(id(2)), Some(admitted(2)))), 0);
-    assert_eq!(cost((EntryKey::Node(id(1)), Some(node("a")))), 1376);
+    assert_eq!(cost((EntryKey::Node(id(1)), Some(node_of_release("1")))), 1376);
     assert_eq!(cost((EntryKey::Network(Id([1; 32])), Some(network(1, "app")))), 1418);
     assert_eq!(cost((endpoint_key(1, 0), Some(endpoint(1)))), 1456);
     assert_eq!(cost((endpoint_key(1, 0), None)), 1390);

@@ -40,7 +40,7 @@ fn entries() -> Vec<SignedEntry> {
         vtep: Ipv4Addr::LOCALHOST.into(),
         control: "[::1]:7946".parse().unwrap(),
         mtu: 1_500,
-        program: "0.1.0".into(),
+        program: env!("CARGO_PKG_VERSION").into(),
         floor: EntryVersion(3),
         exchange: [0; 32],
         start: 5,

@@ -66,22 +66,21 @@ fn the_first_holder_of_a_hidden_name_keeps_it_while_it_is_down() {
     let family = control(0).ip();
     assert_eq!(hidden_name(&holder, family), hidden_name(&twin, family));
     let mut mesh = Mesh::new(1);
-    let body = |n| NodeBody { program: "0.3.0".into(), ..node(n) };
     let join = |mesh: &mut Mesh, n: usize, node: NodeBody| {
         let identity = NodeIdentity::from_seed(&seeds[n]);
         mesh.hosts[0].admit(mesh.now, identity.id(), RpcRequest::to_join(&identity, &node))
     };
     // The twin's admission is the earlier one, as a backdated one would be.
-    let RpcResponse::Entries(entries) = join(&mut mesh, 1, body(2)) else { panic!("not admitted") };
-    assert!(matches!(join(&mut mesh, 0, body(1).hidden(&holder, family)), RpcResponse::Entries(_)));
+    let RpcResponse::Entries(entries) = join(&mut mesh, 1, node(2)) else { panic!("not admitted") };
+    assert!(matches!(join(&mut mesh, 0, node(1).hidden(&holder, family)), RpcResponse::Entries(_)));
     mesh.run(60_000);
-    let refused = join(&mut mesh, 1, body(2).hidden(&twin, family));
+    let refused = join(&mut mesh, 1, node(2).hidden(&twin, family));
     assert!(matches!(&refused, RpcResponse::Refused(why) if why.contains("placeholder")), "{refused:?}");
 
     let identity = NodeIdentity::from_seed(&seeds[1]);
-    let start = ClusterStart { identity, origin: IdentityOrigin::Made, node: body(2), generation: 1, entries };
+    let start = ClusterStart { identity, origin: IdentityOrigin::Made, node: node(2), generation: 1, entries };
     let mut claimant = ClusterState::new(mesh.now, start, [9; 32], [9; 16]);
-    claimant.describe(body(2).hidden(&twin, family));
+    claimant.describe(node(2).hidden(&twin, family));
     let claim = claimant.replica().entry(&EntryKey::Node(twin)).cloned();
     mesh.hosts[0].merge_entries(mesh.now, twin, RpcResponse::Entries(claim.into_iter().collect())).unwrap();
     for _ in 0..20 {

@@ -110,9 +110,6 @@ fn who_recovers_the_cluster_goes_on_alone() {
 fn a_restored_server_recovers_and_keeps_its_absent_laptop() {
     for hosts in [2, 3] {
         let mut mesh = Mesh::new(hosts);
-        for (n, host) in mesh.hosts.iter_mut().enumerate() {
-            host.describe(NodeBody { program: "0.5.0".into(), ..node(n) });
-        }
         mesh.run(3000);
         mesh.hosts[1].set_profile(mesh.now, NodeProfile { intermittent: true, listen: None });
         mesh.run(10_000);
@@ -120,7 +117,7 @@ fn a_restored_server_recovers_and_keeps_its_absent_laptop() {
 
         mesh.cut.extend(1..hosts);
         let entries = mesh.hosts[0].replica().entries().cloned().collect();
-        let node = NodeBody { program: "0.5.0".into(), start: 7, ..node(0) };
+        let node = NodeBody { start: 7, ..node(0) };
         let start = ClusterStart { identity: identity(0), origin: OTHER, node, generation: 3, entries };
         mesh.hosts[0] = ClusterState::new(mesh.now, start, [50; 32], [50; 16]);
         mesh.run(15_000);

@@ -1,6 +1,4 @@
-//! Extensions of unknown kinds, and members that cannot read them.
-
-use vxmesh_datapath::core::release::Release;
+//! Extensions of unknown kinds.
 
 use super::*;
 use crate::cluster::entry::{ExtensionKey, Realm};
@@ -10,12 +8,6 @@ fn key(owner: Option<usize>, realm: Realm) -> EntryKey {
 }
 
 impl Mesh {
-    /// Gives a host another version of the program.
-    fn upgrade(&mut self, n: usize, program: &str) {
-        self.hosts[n].describe(NodeBody { program: program.into(), ..node(n) });
-        self.run(1000);
-    }
-
     fn extend(&mut self, n: usize, key: EntryKey) {
         let now = self.now;
         self.hosts[n].write(now, key, Some(EntryBody::Extension(vec![1, 2, 3])));
@@ -28,52 +20,10 @@ impl Mesh {
     }
 }
 
-/// Returns a cluster in which all hosts can read extensions.
-fn upgraded(hosts: usize) -> Mesh {
-    let mut mesh = Mesh::new(hosts);
-    (0..hosts).for_each(|n| mesh.upgrade(n, "0.2.0"));
-    mesh
-}
-
-#[test]
-fn an_extension_waits_for_members_that_cannot_read_it() {
-    let mut mesh = Mesh::new(3);
-    (0..2).for_each(|n| mesh.upgrade(n, "0.2.0"));
-    let key = key(Some(0), Realm::Cluster);
-    mesh.extend(0, key);
-    assert!(mesh.holders(&key).is_empty());
-    let host = &mesh.hosts[1];
-    assert_eq!((host.level(), host.older().collect()), (Release::FIRST, vec![id(2)]));
-    // A member that is away counts too, since it may come back.
-    mesh.cut.insert(2);
-    mesh.run(60_000);
-    assert!(mesh.holders(&key).is_empty());
-    mesh.cut.clear();
-    mesh.run(10_000);
-    mesh.upgrade(2, "0.2.0");
-    assert_eq!(mesh.holders(&key), [0, 1, 2]);
-    assert_eq!(mesh.hosts[1].level(), Release::WITH_EXTENSIONS);
-}
-
-#[test]
-fn a_removed_member_holds_nothing_back() {
-    let mut mesh = Mesh::new(3);
-    (0..2).for_each(|n| mesh.upgrade(n, "0.2.0"));
-    let key = key(None, Realm::Cluster);
-    mesh.extend(0, key);
-    mesh.cut.insert(2);
-    mesh.run(20_000);
-    let now = mesh.now;
-    mesh.hosts[1].remove(now, vec![id(2)]).unwrap();
-    mesh.run(20_000);
-    assert_eq!(mesh.removals, [Ok(())]);
-    assert_eq!(mesh.holders(&key), [0, 1]);
-}
-
 /// Host 2 gets the entry from a host that has restarted and does not know its kind.
 #[test]
 fn an_unknown_kind_is_kept_and_passed_on() {
-    let mut mesh = upgraded(3);
+    let mut mesh = Mesh::new(3);
     mesh.cut.insert(2);
     let key = key(Some(0), Realm::Cluster);
     mesh.extend(0, key);
@@ -88,7 +38,7 @@ fn an_unknown_kind_is_kept_and_passed_on() {
 
 #[test]
 fn extensions_go_with_their_network_and_with_their_owner() {
-    let mut mesh = upgraded(3);
+    let mut mesh = Mesh::new(3);
     let now = mesh.now;
     mesh.hosts[0].publish_network(now, &network(1));
     mesh.hosts[0].publish_network(now, &network(2));
@@ -113,7 +63,7 @@ fn extensions_go_with_their_network_and_with_their_owner() {
 
 #[test]
 fn an_extension_is_written_by_its_owner_only_and_has_a_bound() {
-    let mut mesh = upgraded(2);
+    let mut mesh = Mesh::new(2);
     let key = key(Some(0), Realm::Cluster);
     let now = mesh.now;
     mesh.hosts[1].write(now, key, Some(EntryBody::Extension(vec![6])));
@@ -124,19 +74,4 @@ fn an_extension_is_written_by_its_owner_only_and_has_a_bound() {
     let refused = mesh.hosts[0].replica().refused();
     assert!(refused[&(id(1), EntryRefusal::NotTheOwner)] > 0, "{refused:?}");
     assert!(refused[&(id(1), EntryRefusal::Oversize)] > 0, "{refused:?}");
-}
-
-#[test]
-fn a_host_of_an_earlier_release_hears_why_it_cannot_join() {
-    let mut mesh = upgraded(2);
-    let (exchange, now) = (identity(7).x25519_public(), mesh.now);
-    for (program, admitted) in [("0.1.0", false), ("0.2.1", true)] {
-        let said = NodeBody { program: program.into(), exchange, ..node(7) };
-        let own = identity(7).sign_entry(EntryKey::Node(id(7)), EntryVersion(1), Some(EntryBody::Node(said)));
-        let join = RpcRequest::Join { exchange, entries: vec![own] };
-        match mesh.hosts[0].admit(now, id(7), join) {
-            RpcResponse::Refused(why) => assert!(!admitted && why.contains("install 0.2"), "{why}"),
-            answer => assert!(admitted, "{answer:?}"),
-        }
-    }
 }

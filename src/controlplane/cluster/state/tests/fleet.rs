@@ -8,20 +8,15 @@ use crate::cluster::voting::{Ballot, MembershipChange, QuorumDecision};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn current(n: usize) -> NodeBody {
-    NodeBody { program: "0.3.0".into(), ..node(n) }
-}
-
 fn start(mesh: &Mesh, n: usize, entries: Vec<SignedEntry>) -> ClusterState {
     let (identity, origin) = (identity(n), IdentityOrigin::Made);
-    let start = ClusterStart { identity, origin, node: current(n), generation: 2, entries };
+    let start = ClusterStart { identity, origin, node: node(n), generation: 2, entries };
     ClusterState::new(mesh.now, start, [n as u8; 32], [n as u8; 16])
 }
 
-/// Hosts of this release that all vote. The first hour, in which new members vote at once, is over.
+/// Hosts that all vote. The first hour, in which new members vote at once, is over.
 fn fleet(hosts: usize) -> Mesh {
     let mut mesh = Mesh::new(hosts);
-    (0..hosts).for_each(|n| mesh.hosts[n].describe(current(n)));
     mesh.run(10_000);
     mesh.now += 2 * HOUR;
     mesh.run(10_000);
@@ -32,7 +27,7 @@ fn fleet(hosts: usize) -> Mesh {
 /// Lets host 0 admit the next host. Returns the number of entries in the answer.
 fn add_host(mesh: &mut Mesh) -> usize {
     let n = mesh.hosts.len();
-    let answer = mesh.hosts[0].admit(mesh.now, id(n), RpcRequest::to_join(&identity(n), &current(n)));
+    let answer = mesh.hosts[0].admit(mesh.now, id(n), RpcRequest::to_join(&identity(n), &node(n)));
     let RpcResponse::Entries(entries) = answer else { panic!("{answer:?}") };
     let count = entries.len();
     mesh.hosts.push(start(mesh, n, entries));
@@ -256,12 +251,9 @@ fn a_member_that_is_off_holds_the_history_and_catches_up() {
 
 #[test]
 #[ignore = "slow: the gate runs it"]
-fn the_history_waits_for_the_level_and_survives_false_floors() {
+fn the_history_survives_false_floors() {
     let mut mesh = fleet(3);
-    mesh.hosts[2].describe(NodeBody { program: "0.2.0".into(), ..node(2) });
     come_and_go(&mut mesh, 150);
-    assert_eq!(mesh.hosts[0].replica().history_start(), 0);
-    mesh.hosts[2].describe(current(2));
     mesh.run(90_000);
     assert!(mesh.hosts[0].replica().history_start() > 0);
     for decision in [u64::MAX, 0] {
@@ -285,7 +277,7 @@ fn a_member_that_cannot_catch_up_knows_it() {
     let backup: Vec<SignedEntry> = mesh.hosts[3].replica().entries().cloned().collect();
     come_and_go(&mut mesh, 150);
     let (identity, origin) = (identity(3), IdentityOrigin::Made);
-    let again = ClusterStart { identity, origin, node: current(3), generation: 9, entries: backup };
+    let again = ClusterStart { identity, origin, node: node(3), generation: 9, entries: backup };
     mesh.hosts[3] = ClusterState::new(mesh.now, again, [9; 32], [9; 16]);
     mesh.run(30_000);
     assert!(mesh.hosts[3].has_missed_history());

@@ -64,7 +64,7 @@ fn node(n: usize) -> NodeBody {
         vtep: control(n).ip(),
         control: control(n),
         mtu: 1500,
-        program: "1".into(),
+        program: env!("CARGO_PKG_VERSION").into(),
         floor: EntryVersion(0),
         exchange: [0; 32],
         start: 0,

@@ -24,14 +24,6 @@ fn numbered(n: u16) -> Id {
     Id(id)
 }
 
-/// A cluster whose hosts run this release.
-fn of_release(hosts: usize, program: &str) -> Mesh {
-    let mut mesh = Mesh::new(hosts);
-    (0..hosts).for_each(|n| mesh.hosts[n].describe(NodeBody { program: program.into(), ..node(n) }));
-    mesh.run(1000);
-    mesh
-}
-
 /// Runs a sync of host 0 with host 1. Returns the bytes of its messages.
 fn sync(mesh: &mut Mesh) -> usize {
     mesh.hosts[0].local.sync(id(1), SyncProgress::default());
@@ -49,8 +41,8 @@ fn sync(mesh: &mut Mesh) -> usize {
 
 /// The steps in the indexes and the bytes of an idle sync and of one that finds a difference, and the steps for
 /// received changes of each kind, with this many entries of the other host.
-fn costs(program: &str, entries: u16) -> [usize; 5] {
-    let mut mesh = of_release(2, program);
+fn costs(entries: u16) -> [usize; 5] {
+    let mut mesh = Mesh::new(2);
     let now = mesh.now;
     mesh.hosts[0].write_endpoint(now, numbered(0), Some(container()));
     mesh.hosts[1].write_endpoint(now, numbered(0), Some(container()));
@@ -91,21 +83,15 @@ fn costs(program: &str, entries: u16) -> [usize; 5] {
 #[test]
 #[ignore = "slow: the gate runs it"]
 fn a_sync_and_a_received_change_cost_the_same_with_many_entries_as_with_few() {
-    let (few, many) = (costs("0.3.0", 10), costs("0.3.0", 3000));
+    let (few, many) = (costs(10), costs(3000));
     assert_eq!((many[0], many[4]), (few[0], few[4]), "{few:?} and {many:?}");
     // A digest of nothing takes one byte instead of ten, and a bucket has a key or two more.
     assert!(many[1] <= 700 && many[2] <= few[2] + 20 && many[3] <= 3500, "{few:?} and {many:?}");
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "a release build counts no work")]
-fn an_idle_sync_with_an_earlier_version_visits_no_entry() {
-    assert_eq!(costs("0.2.0", 10)[0], costs("0.2.0", 300)[0]);
-}
-
-#[test]
 fn many_tombstones_go_in_seconds_and_the_last_ones_in_an_hour() {
-    let mut mesh = of_release(2, "0.3.0");
+    let mut mesh = Mesh::new(2);
     let tombstones = |mesh: &Mesh| mesh.hosts[1].replica().entries().filter(|entry| entry.body.is_none()).count();
     let delete = |mesh: &mut Mesh, numbers: std::ops::Range<u16>| {
         for n in numbers {
@@ -125,7 +111,7 @@ fn many_tombstones_go_in_seconds_and_the_last_ones_in_an_hour() {
 
 #[test]
 fn a_burst_of_new_entries_is_gossiped_within_a_second() {
-    let mut mesh = of_release(2, "0.3.0");
+    let mut mesh = Mesh::new(2);
     (0..400).for_each(|n| mesh.hosts[0].write_endpoint(mesh.now, numbered(n), Some(container())));
     mesh.hosts.iter_mut().for_each(|host| host.next_sync = Now::MAX);
     mesh.run(1000);
@@ -135,7 +121,7 @@ fn a_burst_of_new_entries_is_gossiped_within_a_second() {
 /// The entries of the versions between are deleted, and their tombstones are gone.
 #[test]
 fn a_host_catches_up_after_millions_of_versions() {
-    let mut mesh = of_release(2, "0.3.0");
+    let mut mesh = Mesh::new(2);
     let key = EntryKey::Endpoint(id(1), network(1).id, numbered(1));
     let late = identity(1).sign_entry(key, EntryVersion(10_000_000), Some(EntryBody::Endpoint(container())));
     mesh.hosts[1].local.replica.restore([late]);

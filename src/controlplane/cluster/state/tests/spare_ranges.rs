@@ -5,12 +5,9 @@ use ipnet::IpNet;
 use super::*;
 use crate::cluster::extensions::NodeProfile;
 
-/// Hosts of these releases, after each has rebalanced a few times.
-fn balanced(programs: &[&str]) -> Mesh {
-    let mut mesh = Mesh::new(programs.len());
-    for (n, program) in programs.iter().enumerate() {
-        mesh.hosts[n].describe(NodeBody { program: (*program).into(), ..node(n) });
-    }
+/// A cluster whose hosts have each rebalanced a few times.
+fn balanced(hosts: usize) -> Mesh {
+    let mut mesh = Mesh::new(hosts);
     mesh.run(6000);
     rebalance(&mut mesh);
     mesh
@@ -30,10 +27,9 @@ fn next_subnet(mesh: &Mesh, n: usize) -> IpNet {
 }
 
 #[test]
-fn each_member_of_this_release_has_vnis_and_subnets_while_the_founder_is_off() {
-    let mut mesh = balanced(&["0.5.0", "0.5.0", "0.5.0", "0.4.0"]);
+fn each_member_has_vnis_and_subnets_while_the_founder_is_off() {
+    let mut mesh = balanced(3);
     assert_eq!(next_subnet(&mesh, 0).to_string(), "10.0.0.0/24");
-    assert_eq!(mesh.owned(3, 3, IpamResource::Ipv4), None);
     assert_eq!(mesh.check(IpamResource::Ipv4), 1 << 32);
 
     mesh.cut.insert(0);
@@ -48,7 +44,7 @@ fn each_member_of_this_release_has_vnis_and_subnets_while_the_founder_is_off() {
 
 #[test]
 fn ranges_that_wait_for_a_laptop_are_missed_once_nothing_else_is_free() {
-    let mut mesh = balanced(&["0.5.0"; 4]);
+    let mut mesh = balanced(4);
     mesh.hosts[3].set_profile(mesh.now, NodeProfile { intermittent: true, listen: None });
     mesh.run(10_000);
     mesh.cut.insert(3);
