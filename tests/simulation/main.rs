@@ -173,6 +173,13 @@ fn the_level_follows_an_upgrade_host_by_host_and_the_way_back() {
 }
 
 #[test]
+fn a_stopped_cluster_of_an_unsupported_release_comes_up_whole() {
+    for seed in 0..if cfg!(debug_assertions) { 2 } else { 20 } {
+        upgrade::all_stopped(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+    }
+}
+
+#[test]
 fn live_endpoints_stay_and_deleted_ones_stay_away_after_many_deletions() {
     let (seeds, deletions) = if cfg!(debug_assertions) { (2, 40) } else { (4, 450) };
     for seed in 0..number("VXMESH_SIM_SEEDS").map_or(seeds, |all| all / 10) {

@@ -69,3 +69,21 @@ pub(crate) fn host_by_host(seed: u64) -> Result<(), String> {
     expect_of_all(&mut world, "the level has not fallen", |machine| machine.level() == Release::OLDEST_SUPPORTED)?;
     expect_of_all(&mut world, "a container is missing", |machine| machine.endpoints().count() == 2 * hosts)
 }
+
+/// Checks that exactly the hosts that are still off count as too old, and that no container is lost.
+pub(crate) fn all_stopped(seed: u64) -> Result<(), String> {
+    let mut world = cluster(seed, "0.3.0")?;
+    let hosts = world.hosts.len();
+    // A host stores the entries of others with a delay.
+    world.run(Duration::from_secs(3));
+    (0..hosts).for_each(|host| world.kill(host));
+
+    for host in 0..hosts {
+        install(&mut world, host, TODAY);
+        let still_off = hosts - host - 1;
+        expect_of_all(&mut world, "other hosts are too old", |machine| machine.too_old().count() == still_off)?;
+        world.run(Duration::from_secs(20));
+    }
+    expect_of_all(&mut world, "the level has not risen", |machine| machine.level() == Release::of(TODAY))?;
+    expect_of_all(&mut world, "a container is missing", |machine| machine.endpoints().count() == hosts)
+}

@@ -138,9 +138,7 @@ impl ManifestPlan {
 /// Why other members stand in the way of a step for a network or a service. `after` is the export after all steps.
 fn step_obstacle(node: &NodeState, now: Now, step: &ManifestStep, after: &Manifest) -> Option<String> {
     match step {
-        ManifestStep::CreateNetwork(_, rules) if !rules.is_empty() => {
-            rule_support_obstacle(node, &node.resolve_rules(rules).unwrap_or_default())
-        }
+        ManifestStep::CreateNetwork(_, rules) if !rules.is_empty() => new_rule_obstacle(node),
         ManifestStep::CreateService(new) => port_count_obstacle(node, after.services.get(&new.service.name)?),
         ManifestStep::UpdateService(id, _) => {
             let name = &node.tables.get_service(id)?.name;
@@ -166,11 +164,11 @@ fn rule_change_obstacle(node: &NodeState, change: &SubjectChange) -> Option<Stri
     }
 
     // Rules can always be removed.
-    if change.add.is_empty() { None } else { rule_support_obstacle(node, &change.add) }
+    if change.add.is_empty() { None } else { new_rule_obstacle(node) }
 }
 
-fn rule_support_obstacle(node: &NodeState, rules: &[Rule]) -> Option<String> {
-    node.check_can_have_rules(rules).err().map(|refusal| refusal.to_string())
+fn new_rule_obstacle(node: &NodeState) -> Option<String> {
+    node.check_can_add_rules().err().map(|refusal| refusal.to_string())
 }
 
 /// Ports beyond those that fit a service's entry need an extension, which a member may not support.

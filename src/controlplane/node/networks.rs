@@ -64,7 +64,8 @@ impl NodeState {
         rules: &[RuleSpec],
     ) -> IpamResult<NetworkRecord> {
         if !rules.is_empty() {
-            self.check_can_have_rules(&self.resolve_rules(rules)?)?;
+            self.resolve_rules(rules)?;
+            self.check_can_add_rules()?;
         }
         let network = self.create_network(now, new, seed, created, routes)?;
         if !rules.is_empty() {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::policy::{Peer, Rule, RuleSpec, Subject, Target, parse_rule_targets};
-use vxmesh_datapath::core::release::Release;
 
 use super::rule_entries::{MAX_SUBJECT_RULES, RulesKey, StoredRules, write_rules};
 use super::rule_follower::RuleChange;
@@ -14,14 +13,10 @@ use crate::compact::CollectBTree;
 use crate::tables::Refusal;
 
 impl NodeState {
-    /// Fails if a member would not obey rules, or could not read one of these: it would close their subject.
-    pub fn check_can_have_rules<'a>(&self, rules: impl IntoIterator<Item = &'a Rule>) -> Result<(), Refusal> {
+    /// Fails if this host has been removed, or a running member might not enforce a new rule.
+    pub fn check_can_add_rules(&self) -> Result<(), Refusal> {
         self.check_not_removed()?;
-        let checked = match rules.into_iter().find(|rule| rule.release() > Release::WITH_POLICY) {
-            Some(rule) => self.machine.check_level(rule.release(), &format!("the rule \"{rule}\"")),
-            None => self.machine.check_level(Release::WITH_POLICY, "policy"),
-        };
-        checked.map_err(Refusal::Conflict)
+        self.machine.check_members_enforce_rules().map_err(Refusal::Conflict)
     }
 
     /// Reads rules as people write them. A name that nothing has yet is fine: its container may come later.
@@ -105,15 +100,12 @@ impl NodeState {
 
     /// Fails if a subject's rules may not change from `before`, which is sorted, to `after`.
     fn check_rule_change(&self, before: &[Rule], after: &[Rule]) -> Result<(), Refusal> {
-        let mut added = after.iter().filter(|rule| before.binary_search(rule).is_err()).peekable();
-        // A mere removal requires only that this node is still a member, so it works even after another member was
-        // downgraded.
-        if added.peek().is_none() {
+        // Rules can always be removed, whatever the other members run.
+        if after.iter().all(|rule| before.binary_search(rule).is_ok()) {
             return self.check_not_removed();
         }
 
-        // New rules require that all members run a version that can obey them.
-        self.check_can_have_rules(added)?;
+        self.check_can_add_rules()?;
         check_rule_count(after.len())
     }
 
@@ -130,11 +122,6 @@ impl NodeState {
             }
             _ => Ok(None),
         }
-    }
-
-    /// The names of members that were downgraded to a version without rules.
-    pub fn members_without_rules(&self) -> Vec<String> {
-        self.members_before(Release::WITH_POLICY)
     }
 
     /// The changes of rules since the last call, by this host and by others.

@@ -21,7 +21,7 @@ use crate::cluster::entry::{EntryVersion, IpamResource, NodeBody, NodeId, Signed
 use crate::cluster::owned::RangeRequest;
 use crate::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::cluster::secret::identity::NodeIdentity;
-use crate::cluster::state::{ClusterStart, IdentityOrigin};
+use crate::cluster::state::{ClusterOutput, ClusterStart, IdentityOrigin};
 use crate::dns::{self, DnsTransport, DnsVerdict, DnsView};
 use crate::tables::{EndpointLocation, EndpointRecord, LocalUnderlay, NetworkRecord, NewEndpoint, NewNetwork};
 
@@ -75,6 +75,25 @@ fn pair() -> [NodeState; 2] {
 fn run_version(host: &mut NodeState, program: &str) {
     host.machine.describe(NodeBody { program: program.into(), ..host.machine.own().clone() });
     host.update_tables(NOW);
+}
+
+/// Runs both hosts' timers, and carries their datagrams, until the first host sees the second as up.
+fn bring_up(hosts: &mut [NodeState; 2]) {
+    for step in 0..100 {
+        let now = NOW + step * Duration::from_millis(50);
+        for from in [0, 1] {
+            hosts[from].machine.tick(now);
+            while let Some(output) = hosts[from].machine.output() {
+                if let ClusterOutput::Datagram { mut bytes, .. } = output {
+                    hosts[1 - from].machine.datagram(now, &mut bytes);
+                }
+            }
+        }
+        if hosts[0].machine.is_up(&hosts[1].machine.me()) {
+            return;
+        }
+    }
+    panic!("the second host is not up");
 }
 
 /// Makes a decision for which the host needs nobody else.

@@ -89,11 +89,5 @@ fn listed_rules(rules: &[Rule]) -> Option<String> {
 pub(in crate::daemon) fn problems(node: &NodeState) -> Vec<ActiveProblem> {
     let tables = &node.tables;
     let pending = tables.rule_sets().filter(|(_, set)| set.is_pending());
-    let mut problems: Vec<_> = pending.map(|(subject, _)| codes::rules_missing(tables.subject_name(subject))).collect();
-
-    let old_members = node.members_without_rules();
-    if !old_members.is_empty() && tables.rule_sets().next().is_some() {
-        problems.push(codes::rules_unknown(listed(old_members)));
-    }
-    problems
+    pending.map(|(subject, _)| codes::rules_missing(tables.subject_name(subject))).collect()
 }

@@ -247,8 +247,7 @@ impl ClusterState {
         }
     }
 
-    /// Fails unless a new node's software is recent enough, and its name and address are free. If it is hidden behind
-    /// NAT, the software of all members must support that.
+    /// Fails unless a new node's software is recent enough, and its name and address are free.
     fn check_new_member(
         &self,
         now: Now,
@@ -257,9 +256,6 @@ impl ClusterState {
         copy_of: Option<NodeId>,
     ) -> Result<(), String> {
         self.check_release(node)?;
-        if is_hidden(&newcomer, node.vtep) {
-            self.check_level_for_hidden_host()?;
-        }
         self.check_free(now, newcomer, node, copy_of)
     }
 

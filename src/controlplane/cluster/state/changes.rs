@@ -18,13 +18,9 @@ use crate::cluster::rpc::RpcResponse;
 pub(super) const MIN_GOSSIP_GAP: Duration = Duration::from_millis(5);
 
 impl ClusterState {
-    /// Writes and gossips an entry. `None` writes a tombstone. An extension may have to wait: see
-    /// [`ClusterState::level`].
+    /// Writes and gossips an entry. `None` writes a tombstone.
     pub fn write(&mut self, now: Now, key: EntryKey, body: Option<EntryBody>) {
-        match key {
-            EntryKey::Extension(_) => self.write_extension(key, body),
-            _ => self.local.replica.write(key, body),
-        }
+        self.local.replica.write(key, body);
         self.after_changes(now);
     }
 
@@ -61,7 +57,6 @@ impl ClusterState {
             self.members_changed(now, &changed);
             self.reclaim.entries_changed(&changed);
             self.local.replica.forget_history(&changed);
-            self.review_level(&changed);
 
             // Note whether free VNIs, subnets or addresses may have to be redistributed among the members.
             self.may_be_unbalanced |= changed.iter().any(|key| {

@@ -40,7 +40,7 @@
 //! | `addresses` | VTEP address conflicts, and the state of the data paths |
 //! | `endpoints` | the endpoints of one node, or of one network |
 //! | `hidden_hosts` | which members are behind NAT, and their relays |
-//! | `level` | the lowest release among the members, and what waits for it |
+//! | `level` | the lowest release among the members, and the members that are too old |
 //! | `mod` | the state, [`ClusterState`] |
 //!
 //! The parts below do not know [`ClusterState`]. A part may write entries; the state machine then reacts to the
@@ -204,8 +204,6 @@ pub struct ClusterState {
     /// This node waits for its configured cluster.
     waiting: bool,
     sightings: ClusterSightings,
-    /// Extensions that wait until all members can read them.
-    held_back: BTreeMap<EntryKey, Option<EntryBody>>,
 }
 
 /// Shows only the node's id.

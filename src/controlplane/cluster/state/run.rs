@@ -98,7 +98,6 @@ impl ClusterState {
             tcp_fallbacks: BTreeSet::new(),
             waiting: false,
             sightings: Default::default(),
-            held_back: BTreeMap::new(),
         }
     }
 

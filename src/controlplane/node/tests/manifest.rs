@@ -60,8 +60,9 @@ fn pruning_comes_last_unless_a_successor_needs_the_place() {
 #[test]
 fn rules_are_refused_beforehand_while_a_member_would_not_obey_them() {
     let mut hosts = pair();
-    run_version(&mut hosts[1], "0.2.0");
+    run_version(&mut hosts[1], "0.9.0");
     updates::sync(&mut hosts);
+    bring_up(&mut hosts);
     let [host, _] = hosts;
     let refusals = plan(&with_service(host), &with_rules(), false).outcome.refusals;
     assert!(refusals.len() == 2 && refusals.iter().all(|it| it.message.contains("upgrade n2")), "{refusals:?}");

@@ -9,6 +9,7 @@ use vxmesh_datapath::core::limits::bandwidth::Bandwidth;
 use vxmesh_datapath::core::policy::{
     Action, Attempt, Direction, Labels, PolicyVerdict, RefusalCause, Rule, RuleSpec, Subject,
 };
+use vxmesh_datapath::core::release::Release;
 use vxmesh_datapath::wire::frame::protocol::TCP;
 
 use super::*;
@@ -375,16 +376,35 @@ fn a_rule_that_a_container_once_had_can_come_late_too() {
 }
 
 #[test]
-fn rules_wait_for_the_last_old_member() {
+fn rules_can_only_be_removed_while_a_too_old_member_is_up() {
     let (mut hosts, network) = cluster();
     let subject = Subject::Network(network);
     change(&mut hosts[0], &subject, &["deny private"], &[]);
-    run_version(&mut hosts[1], "0.2.0");
+    run_version(&mut hosts[1], "0.9.0");
     sync(&mut hosts);
+    bring_up(&mut hosts);
+
     let refusal = hosts[0].change_rules(NOW, &subject, &rules(&["deny any"]), &[]).unwrap_err();
-    assert!(refusal.to_string().contains("upgrade n2 first"), "{refusal}");
-    assert_eq!(hosts[0].members_without_rules(), ["n2"]);
+    assert!(refusal.to_string().ends_with("on all running hosts: upgrade n2 first"), "{refusal}");
     change(&mut hosts[0], &subject, &[], &["deny private"]);
+    assert!(texts(&hosts[0], &subject).is_empty());
+
+    run_version(&mut hosts[1], &Release::OLDEST_SUPPORTED.to_string());
+    sync(&mut hosts);
+    change(&mut hosts[0], &subject, &["deny any"], &[]);
+    assert_eq!(texts(&hosts[0], &subject), ["deny any"]);
+}
+
+#[test]
+fn an_absent_member_that_is_too_old_does_not_block_new_rules() {
+    let (mut hosts, network) = cluster();
+    let subject = Subject::Network(network);
+    run_version(&mut hosts[1], "0.9.0");
+    sync(&mut hosts);
+    assert_eq!(hosts[0].machine.too_old().count(), 1);
+
+    change(&mut hosts[0], &subject, &["deny any"], &[]);
+    assert_eq!(texts(&hosts[0], &subject), ["deny any"]);
 }
 
 #[test]

@@ -37,7 +37,7 @@ impl Control {
 
     pub(in crate::daemon) fn change_policy(&self, change: &api::PolicyChange) -> Result<api::PolicyChanged, Error> {
         if !change.add.is_empty() {
-            self.lock().node.check_can_have_rules([])?;
+            self.lock().node.check_can_add_rules()?;
         }
         let subjects = match &change.subject {
             Some(text) => self.find_subjects(text)?,

@@ -220,16 +220,8 @@ impl ClusterRuntime {
             return ClusterRuntime::start_unused(&entries, node, now);
         }
 
-        let was_behind_nat = is_stored_as_behind_nat(&entries, stored_identity.identity().id());
         let origin = IdentityOrigin::Disk { same_machine };
-        let (cluster, state) = ClusterRuntime::start(stored_identity, origin, entries, node, now)?;
-
-        // Only the switch to `--behind-nat` can be refused. A host that had the option already must start, or it would
-        // never learn that an old member has been upgraded.
-        if options.behind_nat && !was_behind_nat {
-            check_members_support_behind_nat(&state)?;
-        }
-        Ok((cluster, state))
+        ClusterRuntime::start(stored_identity, origin, entries, node, now)
     }
 
     /// Replaces an unused node (see [`is_unused`]) with a new one. The address pools stay.
@@ -253,26 +245,6 @@ impl ClusterRuntime {
         let newcomer = self.newcomer.take().map_or_else(StoredIdentity::new, Ok)?;
         Ok(self.newcomer.insert(newcomer))
     }
-}
-
-/// Fails if another member runs a vxmesh version that cannot reach hosts behind NAT.
-fn check_members_support_behind_nat(state: &ClusterState) -> Result<(), Error> {
-    // The members need not reach a host that they have removed.
-    if state.removed_by().is_some() {
-        return Ok(());
-    }
-    state.check_level_for_hidden_host().map_err(|why| {
-        let hint =
-            "if those hosts are already upgraded, start this daemon once without --behind-nat so that it learns their \
-             versions";
-        Error::invalid(format!("{why}; {hint}")).of_setup()
-    })
-}
-
-/// Whether the stored entry of node `id` describes a hidden host: one that runs with `--behind-nat`.
-fn is_stored_as_behind_nat(entries: &[SignedEntry], id: NodeId) -> bool {
-    let mut of_node = entries.iter().filter(|entry| entry.author == id);
-    of_node.any(|entry| matches!(&entry.body, Some(EntryBody::Node(node)) if is_hidden(&id, node.vtep)))
 }
 
 /// Whether a host is alone in its cluster, and has no networks, services or endpoints.

@@ -5,6 +5,7 @@ mod addresses;
 mod clone_detection;
 mod extensions;
 mod fleet;
+mod level;
 mod members;
 mod mesh;
 mod parts;

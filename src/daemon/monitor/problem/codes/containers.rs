@@ -92,9 +92,6 @@ problems! {
         Host rules_missing[subject]() => "the rules of {subject} have not reached this host, or need a newer vxmesh"
             So "its containers on this host cannot open or accept connections"
             Do "check `vxmesh node ls` for hosts that are down or run a newer version";
-        Cluster rules_unknown(nodes) => "rules are not enforced on {nodes}"
-            Because "the vxmesh version there is too old"
-            Do "upgrade vxmesh";
         Host bypass_by_network[container](ruled, open) =>
             "container {container} can bypass its rules on network {ruled} through network {open}"
             Do "give the container its own rules with `vxmesh policy allow {container} TARGET` (use `any` as TARGET if \

@@ -90,9 +90,12 @@ problems! {
             Do "test the path with `vxmesh ping {node:#}`, and run `vxmesh status` on that host";
         Peer node_namesakes[node](other) => "the host names {other} and {node} differ only in case"
             Do "restart either daemon with a different --name";
+        /// A host announces its version when its daemon starts, so one that is off may have been upgraded already.
         Peer node_too_old[node](release, level) =>
-            "host {node} runs vxmesh {release}, which can no longer read the cluster's tables"
-            Do "install vxmesh {level} or later on that host";
+            "host {node} was last seen with vxmesh {release}, which is too old for this cluster"
+            Do "install vxmesh {level} or later on that host, and start its daemon"
+            When "if the host is gone for good"
+            Do "run `vxmesh node rm {node:#}`";
     }
     "underlay" {
         Host send_refused() unless address_missing => "the kernel is refusing to send datagrams to another host"
