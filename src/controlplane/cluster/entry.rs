@@ -240,7 +240,7 @@ pub struct NodeBody {
     pub control: SocketAddr,
     /// The MTU of the node's underlay interface.
     pub mtu: u16,
-    /// The version of the node's binary, such as `0.2.0`.
+    /// The version of the node's binary, such as `0.11.0`.
     pub program: String,
     /// A random number, new at each start of the node.
     pub start: u64,

@@ -25,12 +25,12 @@ pub const MAX_RPC_MESSAGE_LEN: usize = 4 << 20;
 
 /// The refusal of a member of another cluster.
 pub const OTHER_CLUSTER: &str = "it has the same token as this host, but is in another cluster";
-/// The refusal of a node whose admission no longer counts. Versions before 0.5 also give it to other clusters.
+/// The refusal of a node whose admission no longer counts.
 pub const ADMITTER_REMOVED: &str =
     "the node that has admitted this host was removed: run `vxmesh cluster leave --force` here, and join again";
 /// How a member's refusal begins if its call back has failed. The newcomer may know the cause better.
 pub const UNREACHED: &str = "it cannot reach the advertised address";
-/// A part of the refusals of another address family, also of those of version 0.3.
+/// A part of the refusals of another address family.
 pub const ONE_FAMILY: &str = "the hosts of a cluster need addresses of one family";
 
 /// The realms that differ between two nodes, and the keys in them. A long list is sent in parts.
@@ -75,7 +75,8 @@ pub enum RpcRequest {
     /// Clone detection: announces a start of the sender, and asks for the node's other starts. A request to the
     /// sender's own node id is for a host with a copy of its data directory.
     Start(DaemonStart),
-    /// Anti-entropy, first round: compares the digests of all realms.
+    /// Compares the digests of all realms. Only 0.10 sends this, in place of [`RpcRequest::GroupDigests`], to a member
+    /// whose description it lacks.
     Digests {
         /// The digests of all realms in which the sender has entries.
         realms: Vec<(Realm, u64)>,
@@ -150,13 +151,11 @@ pub enum RpcRequest {
         /// Only events after this id are wanted. If there are none, the receiver briefly waits for one (long polling).
         after: Option<u64>,
     },
-    /// Asks for the destinations of the receiver's own routes. Version 0.1 does not know this request.
+    /// Asks for the destinations of the receiver's own routes.
     Routes,
-    /// A JSON query about the traffic of the receiver's containers, or about its underlay. Version 0.1 does not know
-    /// this request.
+    /// A JSON query about the traffic of the receiver's containers, or about its underlay.
     Question(String),
-    /// Anti-entropy from version 0.3 on, in place of [`RpcRequest::Digests`]: compares the digests of all groups of
-    /// buckets.
+    /// Anti-entropy, first round: compares the digests of all groups of buckets.
     GroupDigests {
         digests: Vec<u64>,
         /// The last key compared so far, ordered by bucket and key. `None` at first.
@@ -169,16 +168,16 @@ pub enum RpcRequest {
         behind: Option<Box<EntryKey>>,
     },
     /// A hidden host leaves this connection at a relay, for a later [`RpcRequest::Through`]. After
-    /// [`RpcResponse::Done`], the next bytes are a caller's handshake. From version 0.3 on.
+    /// [`RpcResponse::Done`], the next bytes are a caller's handshake.
     Park {
         /// The port of the sender's control address, which tells the starts of a node apart.
         port: u16,
     },
     /// Asks a relay for a parked connection of a hidden host. After [`RpcResponse::Done`], the relay copies bytes
-    /// between the two connections. From version 0.3 on.
+    /// between the two connections.
     Through { node: NodeId, port: u16 },
     /// From a member that connects with the token, to a host that waits with it. The response has the entries of the
-    /// host's [`RpcRequest::Join`], or is [`RpcResponse::Done`] if it is a member already. From version 0.4 on.
+    /// host's [`RpcRequest::Join`], or is [`RpcResponse::Done`] if it is a member already.
     Invite,
     /// Follows [`RpcRequest::Invite`], with the response to that [`RpcRequest::Join`].
     Welcome(Vec<SignedEntry>),

@@ -18,8 +18,7 @@ use super::step::ManifestStep;
 use crate::compact::{CollectBTree, OrderBy};
 use crate::node::{NodeState, RecordsCopy};
 use crate::tables::{
-    AddressAllocator, FIRST_VNI, Id, NetworkRecord, PORTS_PER_ENTRY, PeerNames, Refusal, Tables, check_list_lengths,
-    listed,
+    AddressAllocator, FIRST_VNI, Id, NetworkRecord, PeerNames, Refusal, Tables, check_list_lengths, listed,
 };
 
 /// The rehearsed commands of a manifest.
@@ -124,7 +123,7 @@ impl ManifestPlan {
                         self.outcome.refusals.push(ManifestRefusal { object, message });
                     }
                 }
-            } else if let Some(message) = step_obstacle(node, now, step, &self.outcome.after) {
+            } else if let Some(message) = step_obstacle(node, now, step) {
                 self.outcome.refusals.push(ManifestRefusal { object: object.clone(), message });
             }
         }
@@ -135,15 +134,10 @@ impl ManifestPlan {
     }
 }
 
-/// Why other members stand in the way of a step for a network or a service. `after` is the export after all steps.
-fn step_obstacle(node: &NodeState, now: Now, step: &ManifestStep, after: &Manifest) -> Option<String> {
+/// Why other members stand in the way of a step for a network.
+fn step_obstacle(node: &NodeState, now: Now, step: &ManifestStep) -> Option<String> {
     match step {
         ManifestStep::CreateNetwork(_, rules) if !rules.is_empty() => new_rule_obstacle(node),
-        ManifestStep::CreateService(new) => port_count_obstacle(node, after.services.get(&new.service.name)?),
-        ManifestStep::UpdateService(id, _) => {
-            let name = &node.tables.get_service(id)?.name;
-            port_count_obstacle(node, after.services.get(name)?)
-        }
         ManifestStep::RemoveNetwork(id) => {
             let (holder, endpoint) = node.machine.hidden_endpoints(now, id).next()?;
             let holder = node.machine.name_of(&holder);
@@ -169,15 +163,6 @@ fn rule_change_obstacle(node: &NodeState, change: &SubjectChange) -> Option<Stri
 
 fn new_rule_obstacle(node: &NodeState) -> Option<String> {
     node.check_can_add_rules().err().map(|refusal| refusal.to_string())
-}
-
-/// Ports beyond those that fit a service's entry need an extension, which a member may not support.
-fn port_count_obstacle(node: &NodeState, service: &ServiceSpec) -> Option<String> {
-    let count: usize = service.published.iter().flatten().map(|range| usize::from(range.count)).sum();
-    if count <= PORTS_PER_ENTRY {
-        return None;
-    }
-    node.machine.check_extension_support(&format!("publishing more than {PORTS_PER_ENTRY} ports")).err()
 }
 
 /// Whether the subject of rules is yet to be created.

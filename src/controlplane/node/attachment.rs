@@ -111,13 +111,12 @@ pub struct Attachment {
     /// there, configures it, and answers DNS.
     #[serde(default)]
     pub engine: bool,
-    /// Metadata from the engine's plug-in. Version 0.1 ignores this field.
+    /// Metadata from the engine's plug-in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
     /// Whether the engine's own bridge has the container's default route, for IPv4 only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub engine_bridge: bool,
-    /// Version 0.8 ignores this field.
     #[serde(default, rename = "bridge_loss", skip_serializing_if = "NeighbourEffect::is_none")]
     pub neighbour_effect: NeighbourEffect,
     /// Whether the container may reach this host's addresses, because its user has named `host-gateway`.
@@ -135,7 +134,7 @@ pub struct Attachment {
     /// What the endpoint got from those labels. `None` in a record of a version before 0.5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub given: Option<GivenSettings>,
-    /// Version 0.7 ignores this field. After the next upgrade, dockerd tells it again.
+    /// What dockerd has told of a container with a service label. If a record lacks it, dockerd tells it again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<Box<LabelledBackend>>,
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 use super::NodeState;
 use crate::cluster::entry::{NodeId, Realm};
@@ -26,19 +25,11 @@ impl NodeState {
     /// Drains this node, or makes it active again.
     pub fn set_drained(&mut self, now: Now, drained: bool) -> Result<(), Refusal> {
         self.check_not_removed()?;
-        if drained {
-            self.check_can_drain()?;
-        }
 
         let me = self.machine.me();
         let content = if drained { Some(DrainedNode {}) } else { None };
         self.machine.write_addition(now, (Some(me), Realm::Cluster, me.id()), content);
         Ok(())
-    }
-
-    /// Fails if a member would go on sending new flows to a drained node.
-    pub fn check_can_drain(&self) -> Result<(), Refusal> {
-        self.machine.check_level(Release::WITH_NODE_DRAIN, "draining a host").map_err(Refusal::Conflict)
     }
 
     pub fn is_drained(&self, node: NodeId) -> bool {

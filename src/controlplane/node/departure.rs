@@ -82,7 +82,7 @@ impl LeaveAttempt {
 
     /// Gives the ranges to a member that has just answered, unless another may know better what is in use.
     fn hand_over(&mut self, node: &mut NodeState, now: Now, heir: NodeId, digest: u64) {
-        let is_informed = node.machine.is_informed(&heir, digest);
+        let is_informed = node.machine.is_informed(digest);
         if !is_informed && self.passed_over < MAX_UNINFORMED_HEIRS {
             self.passed_over += 1;
             return self.to_ask.push_back(heir);

@@ -18,6 +18,8 @@ use crate::tables::Id;
 const MAX_RECORD_EDITS: usize = 128;
 /// An edit's id begins as its record's. A hash of the thing follows.
 const RECORD_PREFIX_LEN: usize = 24;
+/// Earlier versions have stored an update in the record's entry alone.
+const FIRST_VERSION_WITH_EDITS: &str = "0.3";
 
 /// The new value of one thing of a record.
 pub(super) trait RecordEdit: ExtensionContent {
@@ -56,9 +58,8 @@ pub(super) fn read<E: RecordEdit>(machine: &ClusterState, record: Id) -> Vec<E> 
 /// Writes the edits of an update, so that it merges with concurrent updates of `record`. If merging is needless or
 /// impossible, it deletes the record's edits instead. The caller then writes the whole record.
 pub(super) fn write<E: RecordEdit>(machine: &mut ClusterState, now: Now, record: Id, edits: &[E]) {
-    // Without other members nothing is concurrent. An edit is stored as an extension, and the first extension would
-    // rule out a downgrade to version 0.1.
-    let is_merged = machine.level() >= Release::WITH_EDITS && machine.replica().others().next().is_some();
+    // Without other members nothing is concurrent.
+    let is_merged = machine.replica().others().next().is_some();
     if !is_merged || edits.len() > MAX_RECORD_EDITS {
         return delete::<E>(machine, now, record, |_, _| true);
     }
@@ -108,8 +109,8 @@ pub(super) fn delete_void<E: RecordEdit>(machine: &mut ClusterState, now: Now, r
     if entry.body.is_none() {
         // The node that has deleted the record did not know these edits.
         delete::<E>(machine, now, record, |_, is_own| is_own);
-    } else if author.is_some_and(|node| Release::of(&node.program) < Release::WITH_EDITS) {
-        // A host that was downgraded writes no edits, and older ones would undo its update.
+    } else if author.is_some_and(|node| Release::of(&node.program) < Release::of(FIRST_VERSION_WITH_EDITS)) {
+        // A stored state can have edits from before its hosts were downgraded. They would undo the later update.
         delete::<E>(machine, now, record, |version, _| version < written);
     }
 }

@@ -68,15 +68,10 @@ impl NodeState {
     ) -> Result<NetworkRecord, Refusal> {
         let NewEndpoint { aliases, ips, allowed, .. } = new;
         check_list_lengths([("aliases", aliases.len()), ("addresses", ips.len().max(allowed.len()))])?;
-        self.check_many_ports(&new.published)?;
+        Published::check_list(&new.published)?;
         self.check_free_interface(id, attachment)?;
 
-        let network = self.tables.network(&network.to_string())?.clone();
-        if !allowed.is_empty() {
-            self.machine.check_extension_support("--allow-address").map_err(Refusal::Conflict)?;
-        }
-        self.check_shared_ports(&new.published)?;
-        Ok(network)
+        Ok(self.tables.network(&network.to_string())?.clone())
     }
 
     /// Publishes a local endpoint with what dockerd has `told` of its labelled container.
@@ -92,7 +87,7 @@ impl NodeState {
         }
 
         // This label must come with the names, which block the service's creation without it. The others follow later,
-        // or are there since 0.7.
+        // or are there already.
         let mut labels = self.tables.labels_of(&endpoint.id).cloned().unwrap_or_default();
         let is_new = labels.insert(BACKEND_OF_LABEL.to_owned(), told.service.clone()).is_none();
         let mut given = EndpointPolicy::default();
@@ -105,14 +100,13 @@ impl NodeState {
     /// Gives an engine's endpoint the default route of its container, and further ports of this host.
     pub fn open_gateway(&mut self, now: Now, id: &Id, mut ports: Vec<Published>) -> Result<(), Refusal> {
         let Some(old) = self.own_endpoint(id) else { return Ok(()) };
-        self.check_many_ports(&ports)?;
+        Published::check_list(&ports)?;
         let here = self.tables.local_ports();
         if let Some((port, holder)) = ports.iter().find_map(|p| Some((p, here.holder(p)?))) {
             let why = format!("port {port} is already published by {holder}: choose another");
             return Err(Refusal::Conflict(why));
         }
         self.tables.assign_local_ports(&mut ports)?;
-        self.check_shared_ports(&ports)?;
         if !old.default_route || !ports.is_empty() {
             let published = [old.published.clone(), ports].concat();
             self.publish_endpoint(now, &EndpointRecord { default_route: true, published, ..old });
@@ -137,14 +131,6 @@ impl NodeState {
 
     fn own_endpoint(&self, id: &Id) -> Option<EndpointRecord> {
         self.tables.get_endpoint(id).filter(|_| self.attachments.contains_key(id)).cloned()
-    }
-
-    /// Earlier versions forward a port of several containers to the oldest one, on all hosts.
-    fn check_shared_ports(&self, ports: &[Published]) -> Result<(), Refusal> {
-        let Some(port) = self.tables.published_elsewhere(ports) else { return Ok(()) };
-        let number = port.published.unwrap_or_default();
-        let what = format!("port {number}/{} on several hosts", port.protocol);
-        self.machine.check_extension_support(&what).map_err(Refusal::Conflict)
     }
 
     fn check_free_interface(&self, id: &Id, new: &Attachment) -> Result<(), Refusal> {
@@ -219,7 +205,7 @@ impl NodeState {
 }
 
 /// The error for an interface name that already exists in the sandbox. The text is frozen, because `network connect`
-/// of released versions compares it.
+/// of 0.10 compares it.
 pub fn interface_exists(ifname: &str) -> Refusal {
     Refusal::Conflict(format!("the sandbox already has an interface {ifname}: choose another name with --ifname"))
 }

@@ -45,7 +45,6 @@ mod given_settings;
 pub mod health;
 mod labelled_backends;
 mod network_edits;
-mod network_seed;
 mod networks;
 mod orphans;
 mod parked_rules;

@@ -120,7 +120,7 @@ fn label_edits(old: &NetworkBody, new: &NetworkBody) -> Vec<LabelEdit> {
 /// entry. If two hosts add a subnet concurrently, the merge gives one of the two another index than it had.
 ///
 /// With `drop_lost`, ranges of subnets that the network no longer has are given up, since somebody may add such a
-/// subnet again. A subnet gets lost if a host with an earlier release overwrites a concurrent update.
+/// subnet again. A subnet gets lost if an update without edits overwrites a concurrent one.
 pub(super) fn settle_ranges(machine: &mut ClusterState, now: Now, id: Id, drop_lost: bool) {
     let Some(network) = merged(machine, id) else { return };
     if network.allocator != AddressAllocator::Vxmesh {

@@ -5,7 +5,7 @@
 //! so the oldest give way.
 //!
 //! The rules are read from `parked_table`, which outlives the networks. Each network that a container has left also has
-//! a copy among its entries. Versions up to 0.6 know only those, and peers return them to a host that is restored from
+//! a copy among its entries. States up to 0.6 have only those, and peers return them to a host that is restored from
 //! a backup. So the table follows the copies for as long as there are any.
 
 use std::collections::BTreeSet;
@@ -120,7 +120,7 @@ impl NodeState {
     }
 
     /// Notes which copies have gone with their networks. A running container keeps no row without a copy: its endpoints
-    /// have the rules, and an earlier version would change only those.
+    /// have the rules, and a stored row could become outdated beside them.
     pub(super) fn review_parked(&mut self) {
         if self.parked.rows.is_empty() {
             return;

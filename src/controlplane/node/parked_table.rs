@@ -37,8 +37,8 @@ impl ParkedTable {
         self.rows.extend(rows);
     }
 
-    /// A row that belongs on the disk. One with copies is imported from them at each start instead: after a downgrade,
-    /// a stored row would bring back the rules that the earlier version has removed from the copies.
+    /// A row that belongs on the disk. One with copies is imported from them at each start instead, so that an
+    /// outdated row cannot bring back rules that have been removed from the copies.
     pub fn stored(&self, container: &Id) -> Option<&ParkedContainer> {
         self.rows.get(container).filter(|row| row.copies.is_empty())
     }

@@ -5,7 +5,6 @@ use std::iter;
 
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::hidden_hosts;
-use vxmesh_datapath::core::release::Release;
 
 use super::availability::DrainedNode;
 use super::network_edits::{self, LabelEdit};
@@ -96,7 +95,7 @@ impl NodeState {
         }
 
         if changed.iter().any(|key| matches!(key, EntryKey::Node(_) | EntryKey::Member(_) | EntryKey::Decision(_))) {
-            self.apply_releases();
+            self.apply_member_vteps();
             self.apply_peer_states(now);
         }
         self.stale |= self.rules.apply(&self.machine, &mut self.tables, changed);
@@ -131,21 +130,14 @@ impl NodeState {
         }
     }
 
-    /// Tells the tables what the peers can do, going by their announced versions and addresses.
-    fn apply_releases(&mut self) {
+    /// Tells the tables which VTEPs accept partial checksums, as foreign ones do not, and which are hidden.
+    fn apply_member_vteps(&mut self) {
         let replica = self.machine.replica();
-        let others = replica.members().filter(|id| *id != replica.me());
-        let nodes = others.filter_map(|id| replica.node(&id));
-        let able = nodes.filter(|node| Release::of(&node.program) >= Release::WITH_PARTIAL_CHECKSUMS);
-        self.stale |= self.tables.set_partial_checksums(able.map(|node| node.vtep).into_set());
+        let peers = replica.others().filter_map(|id| replica.node(&id));
+        self.stale |= self.tables.set_partial_checksums(peers.map(|node| node.vtep).into_set());
 
         let vteps: Vec<_> = replica.members().filter_map(|id| Some((id, replica.node(&id)?.vtep))).collect();
         self.stale |= self.tables.set_hidden(hidden_hosts(replica.me(), &vteps));
-
-        // Not by the level: a newcomer counts as version 0.1 there, until its description arrives.
-        let mut nodes = replica.members().filter_map(|id| replica.node(&id));
-        let isolates = nodes.all(|node| Release::of(&node.program) >= Release::WITH_ISOLATED_INGRESS);
-        self.stale |= self.tables.set_isolates_ingress(isolates);
     }
 
     /// Rebuilds the tables from the cluster's entries, after a start or a change of the cluster.

@@ -1,4 +1,4 @@
-//! Converts between records and the cluster's entries. A record is its frozen entry of version 0.1, plus later
+//! Converts between records and the cluster's entries. A record is its frozen entry, plus later
 //! fields from extensions. Each type of record has one function that reads it, and one that writes it.
 //!
 //! A new field needs a type of [`ExtensionContent`], an arm in [`subject`], and a line in both functions.

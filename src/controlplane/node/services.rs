@@ -11,9 +11,7 @@ use super::endpoint_references::SHORT_ID_DIGITS;
 use super::{IpamResult, NodeState, records};
 use crate::cluster::entry::EntryKey;
 use crate::compact::CollectBTree;
-use crate::tables::{
-    Health, Id, Mode, PORTS_PER_ENTRY, Protocol, Published, Refusal, ServiceRecord, check_list_lengths, listed,
-};
+use crate::tables::{Health, Id, Mode, Protocol, Published, Refusal, ServiceRecord, check_list_lengths, listed};
 
 /// Changes to a service. Omitted fields are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,13 +69,13 @@ impl ServiceUpdate {
     }
 }
 
-/// Changes to a service, including the settings added in version 0.4.
+/// Changes to a service, with the settings that [`ServiceUpdate`] lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ServiceUpdateDetails {
-    /// The fields that every daemon version accepts.
+    /// The other changes.
     #[serde(flatten)]
     pub update: ServiceUpdate,
     /// Whether each host sends new flows to its local backends, if any are ready.
@@ -138,8 +136,7 @@ impl NodeState {
     pub fn create_service(&mut self, now: Now, service: &ServiceRecord) -> IpamResult<ServiceRecord> {
         check_list_lengths([("networks", service.networks.len()), ("aliases", service.aliases.len())])?;
         let mut service = service.clone();
-        self.check_many_ports(&service.published)?;
-        self.check_prefer_local(service.prefer_local)?;
+        Published::check_list(&service.published)?;
         self.tables.assign_ports(&service.id, &mut service.published)?;
         self.tables.check_service(&service)?;
         for network in &service.networks {
@@ -171,11 +168,10 @@ impl NodeState {
         if service.is_of_swarm() {
             return Err(details.refusal_for_swarm(&service.name).into());
         }
-        self.check_prefer_local(*prefer_local == Some(true))?;
         service.prefer_local = prefer_local.unwrap_or(service.prefer_local);
         service.networks.retain(|id| !self.machine.replica().is_deleted(&EntryKey::Network(*id)));
         apply(self, now, &mut service, networks, update)?;
-        self.check_many_ports(&service.published)?;
+        Published::check_list(&service.published)?;
         self.tables.assign_ports(&service.id, &mut service.published)?;
         self.tables.check_service(&service)?;
         self.publish_service(now, service)
@@ -202,7 +198,7 @@ impl NodeState {
     ) -> Result<(), Refusal> {
         self.check_not_removed()?;
         let mut service = service.clone();
-        self.check_many_ports(&service.published)?;
+        Published::check_list(&service.published)?;
         self.tables.assign_ports(&service.id, &mut service.published)?;
         service.entry().check()?;
         records::write_service(&mut self.machine, now, service.id, Some(&service));
@@ -218,21 +214,6 @@ impl NodeState {
         self.check_not_removed()?;
         records::write_service(&mut self.machine, now, *id, None);
         Ok(())
-    }
-
-    /// Hosts of 0.2 and 0.3 only keep the setting, and go on balancing over all backends.
-    fn check_prefer_local(&self, is_on: bool) -> Result<(), Refusal> {
-        if is_on { self.machine.check_extension_support("--prefer-local").map_err(Refusal::Conflict) } else { Ok(()) }
-    }
-
-    /// Fails if there are too many published ports, or more than hosts of version 0.1 could read.
-    pub(super) fn check_many_ports(&self, ports: &[Published]) -> Result<(), Refusal> {
-        Published::check_list(ports)?;
-        if ports.len() <= PORTS_PER_ENTRY {
-            return Ok(());
-        }
-        let what = format!("publishing more than {PORTS_PER_ENTRY} ports");
-        self.machine.check_extension_support(&what).map_err(Refusal::Conflict)
     }
 }
 

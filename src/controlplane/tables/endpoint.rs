@@ -59,12 +59,7 @@ impl EndpointRecord {
     /// The state of the endpoint's host as far as it concerns the endpoint, from `states` by VTEP.
     pub(super) fn host_state(&self, states: &BTreeMap<IpAddr, PeerState>) -> PeerState {
         let EndpointLocation::Vtep(vtep) = self.holder else { return PeerState::Sound };
-        match states.get(&vtep) {
-            // Programs that were written for 0.2 set no states, only this field.
-            None if self.silent => PeerState::GONE,
-            None => PeerState::Sound,
-            Some(state) => state.on_network(self.network.is_encrypted()),
-        }
+        states.get(&vtep).map_or(PeerState::Sound, |state| state.on_network(self.network.is_encrypted()))
     }
 
     /// The record with `silent` as `states` say.

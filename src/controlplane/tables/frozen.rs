@@ -1,4 +1,4 @@
-//! The frozen entry formats of version 0.1.
+//! The frozen entry formats.
 //!
 //! No field of these types, or of the types in them, ever changes: hosts store, send and sign their bytes.
 //! A later field of a record is an extension beside the entry. `controlplane::node::records` joins the two.

@@ -1,7 +1,7 @@
 //! The networks that stand in for Swarm's `ingress`. Services that have nothing else in common meet there, so they
 //! carry published ports only: their members have no names, and do not reach each other.
 //!
-//! They are known by their names, which version 0.2 has given them too, and by which users create them beforehand.
+//! They are known by their names, which dockerd has stored, and by which users create them beforehand.
 
 use super::{AddressAllocator, NetworkRecord, ServiceRecord, Tables};
 use crate::dns::ZoneRole;
@@ -10,27 +10,11 @@ pub const INGRESS_NETWORK: &str = "vxmesh-ingress";
 /// The network that stands in for an encrypted `ingress`.
 pub const ENCRYPTED_INGRESS_NETWORK: &str = "vxmesh-ingress-encrypted";
 
-fn is_ingress(network: &NetworkRecord) -> bool {
-    network.allocator == AddressAllocator::Engine
-        && [INGRESS_NETWORK, ENCRYPTED_INGRESS_NETWORK].contains(&network.name.as_str())
-}
-
 impl Tables {
-    /// Sets whether all nodes isolate these networks. On an earlier one, a member's call to another's published port
-    /// goes straight to that container, which must then be able to answer. Returns whether this has changed.
-    pub(crate) fn set_isolates_ingress(&mut self, isolates: bool) -> bool {
-        if std::mem::replace(&mut self.isolates_ingress, isolates) == isolates {
-            return false;
-        }
-        for network in self.networks.values().filter(|network| is_ingress(network)) {
-            self.cache.touch_network(&network.id);
-        }
-        true
-    }
-
     /// Whether a network's members are kept apart.
     pub fn is_isolated(&self, network: &NetworkRecord) -> bool {
-        self.isolates_ingress && is_ingress(network)
+        network.allocator == AddressAllocator::Engine
+            && [INGRESS_NETWORK, ENCRYPTED_INGRESS_NETWORK].contains(&network.name.as_str())
     }
 
     pub(super) fn zone_role(&self, network: &NetworkRecord) -> ZoneRole {

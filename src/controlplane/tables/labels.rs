@@ -10,7 +10,7 @@ use super::Id;
 /// The label that makes a container of Docker or Podman a backend of a service.
 pub const SERVICE_LABEL: &str = "vxmesh.service";
 /// An endpoint gets this label from its host, which will make it a backend of that service, and give up the service's
-/// names. [`SERVICE_LABEL`] does not tell that: it may be an image's, or on a host with 0.7.
+/// names. [`SERVICE_LABEL`] does not tell that: it may be an image's.
 pub const BACKEND_OF_LABEL: &str = "vxmesh.backend-of";
 
 /// A clone shares all labels, so the observer of traffic can take one after each change.

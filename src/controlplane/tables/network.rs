@@ -139,6 +139,16 @@ impl NewNetwork {
     pub fn encrypted(&self) -> bool {
         NetworkOption::Encrypted.is_on(&self.options)
     }
+
+    /// The bytes from which the network's id is made, unless a container engine's own id dictates them. Those of an
+    /// encrypted network ask for an MTU of whole AES blocks.
+    #[doc(hidden)]
+    pub fn seed(&self, mut random: [u8; 32]) -> [u8; 32] {
+        if self.encrypted() {
+            Id::mark_block_mtu(&mut random);
+        }
+        random
+    }
 }
 
 /// The packet size that every IP host must accept (RFC 8200, RFC 791).

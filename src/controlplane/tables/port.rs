@@ -12,7 +12,7 @@ use crate::compact::OrderBy;
 
 /// Ports from which the daemon chooses if the user names none, as Docker Swarm does.
 pub const AUTO_PORT_RANGE: std::ops::RangeInclusive<u16> = 30_000..=32_767;
-/// The published ports that fit into the entry of a service or endpoint. Hosts of version 0.1 know no others.
+/// The published ports that fit into the entry of a service or endpoint. An extension has the others.
 pub const PORTS_PER_ENTRY: usize = 64;
 /// The most published ports of one service or endpoint. VoIP servers use 10,000 and more.
 pub const MAX_PUBLISHED_PORTS: usize = 20_000;

@@ -80,7 +80,7 @@ pub struct ServiceCreate {
     pub published: Vec<Published>,
 }
 
-/// A service to create, including the settings added in version 0.4.
+/// A service to create, with the settings that [`ServiceCreate`] lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]

@@ -44,8 +44,6 @@ pub struct Tables {
     /// Whether this host sends them none.
     pub(super) completes_checksums: bool,
     pub(super) hidden: Arc<HiddenHosts>,
-    /// Whether all nodes keep the members of ingress networks apart.
-    pub(super) isolates_ingress: bool,
     /// The counters of each network that was ever in a plan.
     pub(super) runtime: BTreeMap<Id, NetworkRuntime>,
     pub(super) cache: PlanCache,
@@ -79,7 +77,6 @@ impl Tables {
             partial_checksums: BTreeSet::new(),
             completes_checksums: false,
             hidden: Arc::default(),
-            isolates_ingress: true,
             runtime: BTreeMap::new(),
             cache: PlanCache::default(),
             known: BTreeMap::new(),

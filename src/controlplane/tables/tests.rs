@@ -100,6 +100,11 @@ fn remote(network: u8, n: u8, name: &str, ips: &[&str], vtep: &str) -> EndpointR
     }
 }
 
+/// Lets the host at `vtep` be the only one that has long been silent. Returns whether that changes the tables.
+fn silence(tables: &mut Tables, vtep: &str) -> bool {
+    tables.set_peer_states([(ip(vtep), crate::peer_state::PeerState::GONE)].into())
+}
+
 #[test]
 fn a_network_of_little_more_than_a_name_takes_defaults() {
     let mut tables = tables();

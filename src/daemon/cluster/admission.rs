@@ -1,6 +1,5 @@
 //! Pre-flight checks that refuse a join which could never carry traffic, while the operator still sees the error.
-//!
-//! Either side may run an earlier version that checks nothing, so each side checks what it can see.
+//! Each side checks what it can see.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +10,6 @@ use tokio::time::timeout;
 use vxmesh_controlplane::cluster::entry::{NodeBody, NodeId};
 use vxmesh_controlplane::cluster::rpc::{ONE_FAMILY, RpcResponse, UNREACHED};
 use vxmesh_datapath::core::hidden::is_hidden;
-use vxmesh_datapath::core::release::Release;
 
 use super::causes;
 use crate::daemon::shared::peer_query::UnderlayAnswer;
@@ -80,16 +78,7 @@ pub(super) fn no_common_family(needs_ipv4: bool) -> &'static str {
     }
 }
 
-/// On a hidden newcomer: why a member that does not know the question about the underlay cannot admit it.
-pub(super) fn too_old_for_hidden_host(host: &str) -> String {
-    format!(
-        "it runs vxmesh 0.2 or older, and --behind-nat needs {} or later on all members: upgrade {host}, and run \
-         `vxmesh node ls` there to find other outdated hosts",
-        Release::WITH_HIDDEN_HOSTS
-    )
-}
-
-/// On the newcomer: fails if the member at `at` has answered with another data port. Earlier versions do not tell.
+/// On the newcomer: fails if the member at `at` has answered with another data port.
 pub(super) fn check_data_port(own: u16, at: SocketAddr, answer: &RpcResponse) -> Result<(), String> {
     match UnderlayAnswer::of(answer) {
         Some(UnderlayAnswer { data_port, .. }) if data_port != own => Err(format!(

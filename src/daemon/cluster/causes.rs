@@ -64,10 +64,6 @@ pub(super) fn problem(
 
         // NAT is in the way.
         Cause::Translated { local, seen } => codes::unreached_translated(name, translated(own, *local, *seen, file)),
-        Cause::MaybeTranslated => {
-            let remedy = nat_remedy("this", file.display(), "PUBLIC-ADDRESS", own.vtep);
-            codes::unreached_maybe_translated(name, own.vtep, remedy, own.control.port())
-        }
         // The peer is behind NAT and has no standing connection to its relays, by which others would reach it.
         Cause::NotParked => codes::unreached_not_parked(name),
 

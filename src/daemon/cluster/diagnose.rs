@@ -23,7 +23,6 @@ use vxmesh_controlplane::cluster::state::ProbeDirection;
 use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::is_hidden;
-use vxmesh_datapath::core::release::Release;
 
 use super::causes;
 use crate::api;
@@ -124,14 +123,6 @@ fn needs_test(state: &DaemonState, now: Now, id: &NodeId, needed_tcp: bool) -> b
         }
         Some(last) if last.cause != UnreachableCause::None => true,
         _ => is_down || needed_tcp || machine.data_path(id).is_some_and(|path| !path.is_usable()),
-    }
-}
-
-/// Whether an address is of RFC 1918, of carrier-grade NAT (RFC 6598), or a unique local one (RFC 4193).
-fn is_private(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..]),
-        IpAddr::V6(ip) => ip.is_unique_local(),
     }
 }
 
@@ -258,10 +249,7 @@ impl Control {
     /// advertised one. So that address may be wrong, and the member is asked to call it before a firewall is blamed.
     async fn find_cause_of_lost_gossip(self: &Arc<Self>, own: &NodeBody, peer: &NodeBody) -> UnreachableCause {
         let Some(answer) = self.ask_underlay(peer, true).await else {
-            let cannot_tell = Release::of(&peer.program) < Release::WITH_UNDERLAY_QUESTION;
-            let suggests_nat = cannot_tell && is_private(own.vtep) && !is_private(peer.vtep);
-            let guess = if suggests_nat { UnreachableCause::MaybeTranslated } else { UnreachableCause::GossipBlocked };
-            return self.other_interface(peer).await.unwrap_or(guess);
+            return self.other_interface(peer).await.unwrap_or(UnreachableCause::GossipBlocked);
         };
 
         if let Some(cause) = self.translation(peer, &answer).await {
@@ -325,11 +313,8 @@ impl Control {
     }
 
     /// Asks a member for its data port, and what it sees of this host. With `call_back`, it also tries this host's
-    /// advertised address. `None` if it does not answer, or its version does not know the question.
+    /// advertised address. `None` if it does not answer.
     async fn ask_underlay(&self, peer: &NodeBody, call_back: bool) -> Option<UnderlayAnswer> {
-        if Release::of(&peer.program) < Release::WITH_UNDERLAY_QUESTION {
-            return None;
-        }
         // The member may wait for its call back for as long as its own round-trip times say.
         UnderlayAnswer::of(&self.ask(&peer.exchange, peer.control, &PeerQuery::underlay(call_back)).await.ok()?)
     }

@@ -265,13 +265,10 @@ impl Control {
         // First ask about the member's underlay, to check that the two hosts could exchange traffic.
         let underlay = match self.ask_about_underlay(call, at) {
             Ok(underlay) => underlay,
-            // A very old member hangs up on this question, and may still admit this host.
-            Err(error) if is_hang_up(&error) => {
-                return self.join_after_hang_up(call, host, at, vtep, &join_request, error);
-            }
             Err(error) => return Ok(JoinAnswer::Undecided(Err(error))),
         };
-        self.check_member_underlay(host, at, vtep, &underlay).map_err(|why| not_admitted(host, &why))?;
+        admission::check_family(vtep, at.ip()).map_err(|why| not_admitted(host, &why))?;
+        admission::check_data_port(self.options.data_port, at, &underlay).map_err(|why| not_admitted(host, &why))?;
 
         // The source address that the member has seen helps to explain a refusal, since it reveals NAT.
         let seen_at = UnderlayAnswer::of(&underlay).and_then(|underlay| underlay.source);
@@ -282,50 +279,6 @@ impl Control {
     fn ask_about_underlay(&self, call: &JoinCall<'_>, at: SocketAddr) -> io::Result<RpcResponse> {
         let call_back = false;
         self.ask_by_token(call, at, &PeerQuery::underlay(call_back))
-    }
-
-    /// Fails if this host, which advertises `vtep`, could not exchange traffic with the member `host` at `at`.
-    /// `underlay` is the member's answer to the question about its underlay.
-    fn check_member_underlay(
-        &self,
-        host: &str,
-        at: SocketAddr,
-        vtep: IpAddr,
-        underlay: &RpcResponse,
-    ) -> Result<(), String> {
-        // A member that does not know the question is too old to admit a hidden host, one behind NAT.
-        if self.options.behind_nat && matches!(underlay, RpcResponse::Refused(_)) {
-            return Err(admission::too_old_for_hidden_host(host));
-        }
-        admission::check_family(vtep, at.ip())?;
-        admission::check_data_port(self.options.data_port, at, underlay)
-    }
-
-    /// Goes on with a join after the member has hung up on the question about its underlay. Version 0.1 does that, and
-    /// so does a busy member. `vtep` is the address that this host advertises. Blocks.
-    fn join_after_hang_up(
-        &self,
-        call: &JoinCall<'_>,
-        host: &str,
-        at: SocketAddr,
-        vtep: IpAddr,
-        request: &RpcRequest,
-        hang_up: io::Error,
-    ) -> Result<JoinAnswer, JoinFailure> {
-        // A host behind NAT cannot join version 0.1. A ping tells the two cases apart: a busy member does not answer.
-        if self.options.behind_nat {
-            return match self.ask_by_token(call, at, &RpcRequest::Ping) {
-                Ok(_) => Err(not_admitted(host, &admission::too_old_for_hidden_host(host))),
-                Err(error) => Ok(JoinAnswer::Undecided(Err(error))),
-            };
-        }
-
-        // Any other host of the same address family can, so it sends the request without further checks.
-        if at.is_ipv4() != vtep.is_ipv4() {
-            return Ok(JoinAnswer::Undecided(Err(hang_up)));
-        }
-        let response = self.ask_by_token(call, at, request);
-        self.classify_join_response(host, at, None, response)
     }
 
     /// What the response of `host` to a join request means. An error is a refusal, which ends the join. `seen_at` is

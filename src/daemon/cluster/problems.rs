@@ -11,7 +11,6 @@ use vxmesh_controlplane::tables::{self, Id};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::is_in_name_range;
 use vxmesh_datapath::core::pmtu::PathStatus;
-use vxmesh_datapath::core::release::Release;
 
 use super::allocation::resource_name;
 use super::{causes, duplicates, nat, quorum, symptoms};
@@ -39,7 +38,7 @@ pub(in crate::daemon) fn find(control: &Control, state: &DaemonState) -> Vec<Act
     let mut problems = duplicates::find(state, now);
     problems.extend(clashes_of_others(state));
     problems.extend(full_tables(machine));
-    problems.extend(old_releases(machine, &control.options));
+    problems.extend(too_old_members(machine));
 
     problems.extend(unreachable_members(control, state, now));
     problems.extend(own_losses(state));
@@ -120,18 +119,8 @@ fn full_tables(machine: &ClusterState) -> Vec<ActiveProblem> {
     problems
 }
 
-/// Members whose release is too old for the cluster, or for an option of this host.
-fn old_releases(machine: &ClusterState, options: &DaemonOptions) -> Vec<ActiveProblem> {
-    let mut problems = Vec::new();
-    for id in machine.too_old() {
-        problems.push(codes::node_too_old(machine.name_of(&id), machine.release_of(&id), machine.level()));
-    }
-    if options.intermittent
-        && let Err(why) = machine.check_level(Release::WITH_INTERMITTENT_HOSTS, "--intermittent")
-    {
-        problems.push(codes::intermittent_ignored(why));
-    }
-    problems
+fn too_old_members(machine: &ClusterState) -> impl Iterator<Item = ActiveProblem> {
+    machine.too_old().map(|id| codes::node_too_old(machine.name_of(&id), machine.release_of(&id), machine.level()))
 }
 
 /// Hosts that are in another cluster with this one's token, and members that are out of reach.
@@ -302,7 +291,7 @@ fn blocked_data_ports(state: &DaemonState, now: Now, port: u16) -> Vec<ActivePro
             continue;
         }
 
-        // `if_stopped` and `if_other_port` are optional clauses of the problem's message.
+        // `if_stopped` is an optional clause of the problem's message.
         let if_stopped = match causes::of(state, &id) {
             UnreachableCause::None => "",
             // When many hosts stop at once, the failure detector takes a while to reach each of them.
@@ -313,17 +302,11 @@ fn blocked_data_ports(state: &DaemonState, now: Now, port: u16) -> Vec<ActivePro
             _ => continue,
         };
 
-        // An older release cannot be asked for its VXLAN port, so the user must compare the two.
-        let if_other_port = match machine.release_of(&id) < Release::WITH_UNDERLAY_QUESTION {
-            true => ", and check that both daemons have the same --data-port",
-            false => "",
-        };
-
         if matches!(path.standing, PathStatus::Silent(_)) {
-            outbound.push(codes::data_port_closed_to(machine.name_of(&id), port, &me, if_stopped, if_other_port));
+            outbound.push(codes::data_port_closed_to(machine.name_of(&id), port, &me, if_stopped));
         }
         if !path.is_heard {
-            inbound.push(codes::data_port_closed_from(machine.name_of(&id), port, &me, if_stopped, if_other_port));
+            inbound.push(codes::data_port_closed_from(machine.name_of(&id), port, &me, if_stopped));
         }
     }
 

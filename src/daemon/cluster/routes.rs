@@ -7,7 +7,6 @@ use ipnet::{IpNet, Ipv4Net};
 use vxmesh_controlplane::cluster::rpc::{RpcRequest, RpcResponse};
 use vxmesh_controlplane::cluster::state::ClusterState;
 use vxmesh_controlplane::tables::listed;
-use vxmesh_datapath::core::release::Release;
 
 use super::Control;
 use crate::daemon::shared::fan_out::fan_out;
@@ -63,13 +62,10 @@ struct RoutePeer {
     address: SocketAddr,
 }
 
-/// The other members that are up, except those that run a version before 0.2.
+/// The other members that are up.
 fn route_peers(machine: &ClusterState) -> Vec<RoutePeer> {
-    let mut members = machine.up();
-    members.retain(|id| *id != machine.me() && machine.release_of(id) >= Release::WITH_EXTENSIONS);
-
     let mut peers = Vec::new();
-    for id in &members {
+    for id in &machine.up() {
         if let Some((public_key, address)) = machine.contact(id) {
             peers.push(RoutePeer { name: machine.name_of(id), public_key, address });
         }

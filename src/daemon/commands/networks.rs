@@ -67,8 +67,7 @@ impl Control {
         &self,
         request: &api::NetworkWithRules,
     ) -> Result<(NetworkRecord, Option<String>), Error> {
-        let random = random()?;
-        let seed = self.lock().node.network_seed(&request.network, random);
+        let seed = request.network.seed(random()?);
         self.create_network_and_warn(request, seed)
     }
 

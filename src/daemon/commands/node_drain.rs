@@ -255,9 +255,6 @@ impl Control {
         let (node, is_here) = {
             let state = self.lock();
             let node = find_node(&state, reference)?;
-            if drained {
-                state.node.check_can_drain()?;
-            }
             (node, node == state.node.machine.me())
         };
 

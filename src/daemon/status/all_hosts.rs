@@ -115,12 +115,12 @@ mod tests {
         let of_a = [
             codes::silent_untested("c"),
             codes::port_closed("80/tcp", "nginx has it"),
-            codes::data_port_closed_to("b", 4789, "a", "", ""),
+            codes::data_port_closed_to("b", 4789, "a", ""),
         ];
         let of_b = [
             codes::silent_public("c", "", 7946, "`vxmesh node rm c`"),
             codes::port_closed("80/tcp", "caddy has it"),
-            codes::data_port_closed_from("a", 4789, "b", "", ""),
+            codes::data_port_closed_from("a", 4789, "b", ""),
         ];
         let status = ClusterStatus::merge(vec![(host("a"), answer(of_a)), (host("b"), answer(of_b))]);
 

@@ -94,7 +94,7 @@ pub(crate) fn is_wrong_token(e: &io::Error) -> bool {
     e.get_ref().is_some_and(|cause| cause.is::<WrongToken>())
 }
 
-/// After [`join`]: the host stays too busy, or it runs version 0.1 and does not know the request.
+/// After [`join`]: the host stays too busy.
 pub(crate) fn is_hang_up(e: &io::Error) -> bool {
     matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)
 }

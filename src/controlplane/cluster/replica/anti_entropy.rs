@@ -1,13 +1,11 @@
 //! Anti-entropy: two nodes compare digests, then the keys where the digests differ, and exchange only entries that
 //! differ.
 //!
-//! Nodes of 0.3 and later compare the digests of groups, then those of buckets (`buckets`): equal tables cost one small
-//! message, and a difference costs the keys of its bucket. With earlier versions, a node compares the digests of
-//! realms, and a difference costs all keys of its realm.
+//! Nodes compare the digests of groups, then those of buckets (`buckets`): equal tables cost one small message, and a
+//! difference costs the keys of its bucket. A node of 0.10 compares the digests of realms with a member whose
+//! description it lacks, so that request is answered too.
 
 use std::collections::{BTreeMap, BTreeSet};
-
-use vxmesh_datapath::core::release::Release;
 
 use super::super::entry::{EntryKey, EntryVersion, NodeId, Realm, SignedEntry};
 use super::super::rpc::{BucketSummaries, RpcRequest, RpcResponse, SyncSummaries};
@@ -43,26 +41,14 @@ pub enum SyncStep {
 }
 
 impl Replica {
-    /// Returns the first request to a node about the keys after `behind`, in a form that the node knows.
-    pub fn begin_sync(&self, with: &NodeId, behind: Option<EntryKey>) -> RpcRequest {
-        if !self.knows_buckets(with) || !self.knows_buckets(&self.me()) {
-            return self.ask_digests(behind);
-        }
+    /// Returns the first request about the keys after `behind`.
+    pub fn begin_sync(&self, behind: Option<EntryKey>) -> RpcRequest {
         RpcRequest::GroupDigests { digests: self.buckets.group_digests().to_vec(), behind: behind.map(Box::new) }
-    }
-
-    fn knows_buckets(&self, id: &NodeId) -> bool {
-        self.node(id).is_some_and(|node| Release::of(&node.program) >= Release::WITH_KEY_LISTS)
     }
 
     /// Takes an answer about the keys after `behind`. `None` if it is no comparison.
     pub fn continue_sync(&self, behind: Option<EntryKey>, response: &RpcResponse) -> Option<SyncStep> {
         match response {
-            RpcResponse::Summaries(part) => {
-                let differs = !part.realms.is_empty();
-                let exchange = self.ask_exchange(behind, part);
-                Some(SyncStep::Compared { differs, exchange, end: part.end })
-            }
             RpcResponse::BucketDigests(groups) => Some(self.compare_bucket_digests(behind, groups)),
             RpcResponse::BucketKeys(part) => Some(self.compare_bucket_keys(behind, part)),
             _ => None,
@@ -130,12 +116,7 @@ impl Replica {
         buckets.iter().flat_map(move |at| self.buckets.entries(*at, behind).map(move |entry| (*at, entry)))
     }
 
-    /// Returns the request of the first round by realms, about the keys after `behind`.
-    pub fn ask_digests(&self, behind: Option<EntryKey>) -> RpcRequest {
-        RpcRequest::Digests { realms: self.digests().collect(), behind: behind.map(Box::new) }
-    }
-
-    /// Answers the first round of anti-entropy, in which another node sends a digest for each realm of the replicated
+    /// Answers [`RpcRequest::Digests`], in which a node of 0.10 sends a digest for each realm of the replicated
     /// entries. A realm is the entries of one network, or those of the cluster as a whole. The answer lists this node's
     /// keys and versions in the realms whose digests differ, so that the other node can tell which entries to exchange.
     ///
@@ -182,21 +163,6 @@ impl Replica {
             }
         }
         differing
-    }
-
-    /// Returns the request of the second round, and how many entries differ. `None` if none differs. The
-    /// request may be about only some of them. `part` is the other node's answer about the keys after
-    /// `behind`.
-    pub fn ask_exchange(&self, behind: Option<EntryKey>, part: &SyncSummaries) -> Option<(RpcRequest, usize)> {
-        if part.realms.is_empty() {
-            return None;
-        }
-        let realms: BTreeSet<Realm> = part.realms.iter().copied().into_set();
-        let own_entries = self.entries().filter(|entry| {
-            let is_beyond_end = part.end.is_some() && sorts_after(&entry.key, part.end);
-            realms.contains(&entry.key.realm()) && sorts_after(&entry.key, behind) && !is_beyond_end
-        });
-        self.exchange_for(&part.have, own_entries)
     }
 
     /// Builds the second round of anti-entropy for one part of the key space. `their_keys` lists the other node's

@@ -30,7 +30,7 @@ use crate::tables::Id;
 const MEMBER_SHARE_BYTES: usize = 512 << 10;
 /// The limits for live entries.
 const MAX_LIVE_BYTES: BudgetBytes = BudgetBytes { pool: 40 << 20, total: 500 << 20 };
-/// The limits for tombstones. Below level 0.3, each member keeps up to 512.
+/// The limits for tombstones.
 const MAX_TOMBSTONE_BYTES: BudgetBytes = BudgetBytes { pool: 40 << 20, total: 200 << 20 };
 /// The most members. Beyond that, a replica takes no admissions by others.
 pub(super) const MAX_CLUSTER_MEMBERS: usize = 4096;

@@ -14,17 +14,6 @@ pub(super) fn owned_by(owner: Option<NodeId>) -> RangeInclusive<EntryKey> {
 }
 
 impl Replica {
-    /// The keys of all extensions, live or deleted. No other kind of key is greater.
-    fn extensions(&self) -> impl Iterator<Item = EntryKey> {
-        let first = ExtensionKey { owner: None, realm: Realm::Cluster, kind: 0, id: Id::FIRST };
-        self.entries.range(EntryKey::Extension(first)..).map(|(key, _)| *key)
-    }
-
-    /// Whether the tables have extensions. Nodes of the first release cannot read these tables.
-    pub fn has_extensions(&self) -> bool {
-        self.extensions().next().is_some()
-    }
-
     /// Whether a key is an extension whose network is deleted. The node that deletes a network may not know
     /// the extension's kind, and so cannot delete the extension with it.
     pub(crate) fn is_orphan(&self, key: &EntryKey) -> bool {

@@ -150,7 +150,7 @@ mod tests {
         Struct { flag: bool, text: Option<String> },
     }
 
-    /// The numbers are those of 0.9, which counted the slices that postcard 1 writes.
+    /// The numbers count the slices that postcard 1 writes. All hosts of a cluster must arrive at the same.
     #[test]
     fn fields_count_as_in_released_versions() {
         assert_eq!(count_fields(&(true, 7_u8, [0_u8; 32], None::<u32>)), 0);

@@ -1,4 +1,4 @@
-//! Lists of keys, which take the place of many tombstones from level 0.3 on.
+//! Lists of keys, which take the place of many tombstones.
 //!
 //! | list | written by | deletes, up to its version `through` |
 //! | --- | --- | --- |

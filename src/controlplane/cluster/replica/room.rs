@@ -1,25 +1,19 @@
 //! Refuses this node's own writes before other nodes would have to evict entries for them, and warns ahead of that.
 
-use vxmesh_datapath::core::release::Release;
-
 use super::super::entry::{NodeId, SignedEntry};
 use super::budget::{self, BudgetAccount};
 use super::{ReplacedEntries, Replica};
-use crate::tables::listed;
 
 /// Own writes may fill this much of the budget. The rest is for what other nodes write at the same time.
 const WRITABLE_PERCENT: usize = 80;
 /// `status` warns when this much of what may be written is used.
 const ROOM_WARNING_PERCENT: usize = 80;
-/// Versions before 0.3 have one budget of 40 MiB for all entries, tombstones included.
-const WRITABLE_BYTES_BEFORE_SHARES: usize = 38 << 20;
 
 /// A limit for own writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteLimit {
     Pool,
     Total,
-    EarlierVersions,
 }
 
 /// An entry's cost without its version, whose encoding grows by itself. 0 for a tombstone.
@@ -45,7 +39,7 @@ impl Replica {
             let applies = match limit {
                 // Within its share, a node's own entries take nothing from the pool.
                 WriteLimit::Pool => unowned_grew || (owned_grew && self.budget.exceeds_share(&self.me())),
-                WriteLimit::Total | WriteLimit::EarlierVersions => owned_grew || unowned_grew,
+                WriteLimit::Total => owned_grew || unowned_grew,
             };
             if applies {
                 return Err(format!("the cluster's tables are full, because {}", self.explain(limit)));
@@ -78,10 +72,9 @@ impl Replica {
 
     /// The limits of which more than `percent` are used.
     fn reached_limits(&self, percent: usize) -> impl Iterator<Item = WriteLimit> {
-        [WriteLimit::Pool, WriteLimit::Total, WriteLimit::EarlierVersions].into_iter().filter(move |limit| {
+        [WriteLimit::Pool, WriteLimit::Total].into_iter().filter(move |limit| {
             let (used, room) = self.usage(*limit);
             used > room / 100 * percent
-                && (*limit != WriteLimit::EarlierVersions || self.members_without_shares().next().is_some())
         })
     }
 
@@ -92,16 +85,7 @@ impl Replica {
         match limit {
             WriteLimit::Pool => (used.pool, limits.pool / 100 * WRITABLE_PERCENT),
             WriteLimit::Total => (used.total, limits.total / 100 * WRITABLE_PERCENT),
-            WriteLimit::EarlierVersions => {
-                (used.total + self.budget.used(BudgetAccount::Tombstones).total, WRITABLE_BYTES_BEFORE_SHARES)
-            }
         }
-    }
-
-    /// A member whose description is still on its way does not count, or each join would stop all writes for a moment.
-    fn members_without_shares(&self) -> impl Iterator<Item = NodeId> {
-        self.members()
-            .filter(|id| self.node(id).is_some_and(|node| Release::of(&node.program) < Release::WITH_KEY_LISTS))
     }
 
     fn node_name(&self, id: NodeId) -> String {
@@ -126,11 +110,6 @@ impl Replica {
                 "the entries of all hosts {taken} ({} uses the most): remove unused hosts, networks and \
                  containers, or set up a second cluster",
                 self.heaviest_author_name(0)
-            ),
-            WriteLimit::EarlierVersions => format!(
-                "entries and deletions {taken}, which is the limit for hosts older than vxmesh {}: upgrade {}",
-                Release::WITH_KEY_LISTS,
-                listed(self.members_without_shares().map(|id| self.node_name(id)))
             ),
         }
     }

@@ -1,11 +1,9 @@
 //! Local writes, and garbage collection of tombstones and of entries that a new entry deletes.
 //!
-//! Lists of keys replace tombstones (`key_lists`). Below level 0.3, and with more live entries than a list holds, a
-//! node raises its floor instead, and keeps up to 512 tombstones.
+//! Lists of keys replace tombstones (`key_lists`). A node with more live entries than a list holds raises its floor
+//! instead, and keeps up to 512 tombstones.
 
 use std::sync::Arc;
-
-use vxmesh_datapath::core::release::Release;
 
 use super::super::entry::{EntryBody, EntryKey, EntryVersion, IpamResource, NodeId, SignedEntry};
 use super::key_lists::{self, KeyList, MAX_LISTED_KEYS};
@@ -15,8 +13,8 @@ use crate::tables::Id;
 /// This many own tombstones are collected at once, without waiting for a timer. The floor rises after this many that
 /// are older than all live entries, and as many younger ones.
 pub(super) const OWN_TOMBSTONE_THRESHOLD: usize = 256;
-/// The most tombstones under keys that every member may write. The oldest are forgotten first. From level 0.3
-/// on, lists replace them long before.
+/// The most tombstones under keys that every member may write. The oldest are forgotten first. Lists normally
+/// replace them long before.
 const MAX_UNOWNED_TOMBSTONES: usize = 4096;
 
 impl Replica {
@@ -194,17 +192,12 @@ impl Replica {
         (self.own_deletable().count() - tombstones, tombstones)
     }
 
-    /// Whether the level is 0.3 or higher. Earlier versions would keep the entries that a list deletes.
-    fn all_obey_lists(&self) -> bool {
-        self.members().all(|id| self.node(&id).is_some_and(|n| Release::of(&n.program) >= Release::WITH_KEY_LISTS))
-    }
-
-    /// Replaces all tombstones of this node by a list of its live keys. Returns `false` if the level is too low, or if
-    /// the list would not fit into an entry.
+    /// Replaces all tombstones of this node by a list of its live keys. Returns `false` if the list would not fit
+    /// into an entry.
     pub(in crate::cluster) fn list_live_keys(&mut self) -> bool {
         let (live, tombstones): (Vec<&SignedEntry>, Vec<_>) =
             self.own_deletable().partition(|entry| entry.body.is_some());
-        if live.len() > MAX_LISTED_KEYS || !self.all_obey_lists() {
+        if live.len() > MAX_LISTED_KEYS {
             return false;
         }
 
@@ -222,8 +215,8 @@ impl Replica {
         self.unowned_tombstones.len() >= MAX_LISTED_KEYS
     }
 
-    /// Replaces the oldest tombstones under keys that every member may write by a list, if the level allows it. This
-    /// node's own tombstones wait until they are on its disk: a list would outlast their rollback.
+    /// Replaces the oldest tombstones under keys that every member may write by a list. This node's own tombstones wait
+    /// until they are on its disk: a list would outlast their rollback.
     pub(in crate::cluster) fn list_deleted_keys(&mut self) {
         let mut oldest = Vec::new();
         for (version, key) in &self.unowned_tombstones {
@@ -236,9 +229,6 @@ impl Replica {
             }
         }
         let Some(&(through, _)) = oldest.last() else { return };
-        if !self.all_obey_lists() {
-            return;
-        }
 
         let list = KeyList::new(through, oldest.iter().map(|(_, key)| *key));
         self.write_next_version(list.deleted_keys_key(), Some(list.body()));

@@ -43,7 +43,7 @@ impl ClusterState {
                 self.record_sync_progress(now, peer, new_count);
                 Ok(self.local.replica.answer_exchange(peer, Vec::new(), &want))
             }
-            // This is how nodes before version 0.3 compare digests and keys.
+            // A node of 0.10 compares digests and keys this way while it lacks this node's description.
             RpcRequest::Digests { realms: digests, behind: resume_after } => {
                 let part = self.local.replica.answer_digests(&digests, resume_after.map(|key| *key));
                 Ok(RpcResponse::Summaries(part))

@@ -33,7 +33,7 @@ impl DemandSync {
 
     /// The request that begins the next part.
     pub fn request(&self, machine: &ClusterState) -> RpcRequest {
-        machine.replica().begin_sync(&self.node, self.behind)
+        machine.replica().begin_sync(self.behind)
     }
 
     /// Advances an on-demand anti-entropy pass by the member's response, and merges the entries that it brings. Returns

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::balance::BackendHealth;
-use vxmesh_datapath::core::release::Release;
 
 use super::packet::{DiskReport, ReportedBackend};
 use super::{ClusterContext, ClusterOutput, GossipPacket};
@@ -72,7 +71,7 @@ impl DiskReports {
         if let Some(report) = self.own_report(local, now) {
             let packet = GossipPacket::DiskReport(report);
             for id in local.up() {
-                local.send_since(Release::WITH_SYMPTOM_REPORTS, &id, &packet);
+                local.send_to_member(&id, &packet);
             }
         }
     }

@@ -10,11 +10,6 @@ use crate::cluster::extensions::{self, AllowedAddresses, ExtensionContent};
 use crate::tables::{Id, MAX_ALLOWED_PREFIXES, listed};
 
 impl ClusterState {
-    /// Fails if a member runs a version without extensions. `what` needs them, such as `--allow-address`.
-    pub fn check_extension_support(&self, what: &str) -> Result<(), String> {
-        self.check_level(Release::WITH_EXTENSIONS, what)
-    }
-
     /// Fails if a member runs a version before `release`, which `what` needs.
     pub fn check_level(&self, release: Release, what: &str) -> Result<(), String> {
         let outdated = self.local.replica.members().filter(|id| self.release_of(id) < release);

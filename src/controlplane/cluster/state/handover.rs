@@ -1,10 +1,9 @@
 //! A node that leaves transfers its ranges to an heir first. Reclaiming them afterwards would wait for every member.
 //!
-//! These are ordinary transfers, which every release takes. Ranges with numbers in use, such as the VNIs of networks,
-//! go only to an heir that provably knows of the use, and has stored it.
+//! These are ordinary transfers. Ranges with numbers in use, such as the VNIs of networks, go only to an heir that
+//! provably knows of the use, and has stored it.
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 use super::{ClusterState, reclaim};
 use crate::cluster::allocate;
@@ -32,8 +31,8 @@ impl ClusterState {
     }
 
     /// Whether an answer to [`ClusterState::ASK_HEIR`] shows that the heir knows all networks and virtual IPs.
-    pub(crate) fn is_informed(&self, heir: &NodeId, digest: u64) -> bool {
-        self.release_of(heir) >= Release::WITH_HANDOVER && digest == reclaim::digest_of_ranges(&self.local)
+    pub(crate) fn is_informed(&self, digest: u64) -> bool {
+        digest == reclaim::digest_of_ranges(&self.local)
     }
 
     /// Transfers this node's free ranges, and those in use too if the heir [`ClusterState::is_informed`].

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 use super::ClusterState;
 use crate::cluster::entry::NodeId;
@@ -35,7 +34,7 @@ impl ClusterState {
         self.next_history_review = now + HISTORY_REVIEW_INTERVAL;
         let is_long = self.local.replica.next_decision() > MIN_KEPT_DECISIONS;
         let may_write = !self.local.store_failed && self.removed_by().is_none() && !self.has_missed_history();
-        if !is_long || !may_write || self.level() < Release::WITH_HISTORY_FLOOR {
+        if !is_long || !may_write {
             return;
         }
         let present = self.local.replica.floor_in_effect();

@@ -8,7 +8,6 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::is_hidden;
-use vxmesh_datapath::core::release::Release;
 
 use super::idle::IdlePaths;
 use super::keys::KeyRingState;
@@ -179,13 +178,9 @@ impl ClusterContext {
         bytes.and_then(|bytes| extensions::read(bytes)).unwrap_or_default()
     }
 
-    /// Whether a member is to have no seat. A voter of an earlier release would give it back again and again.
+    /// Whether a member is to have no seat.
     pub(super) fn abstains(&self, id: &NodeId) -> bool {
-        if !self.profile_of(id).intermittent {
-            return false;
-        }
-        let mut nodes = self.replica.members().filter_map(|id| self.replica.node(&id));
-        nodes.all(|node| Release::of(&node.program) >= Release::WITH_INTERMITTENT_HOSTS)
+        self.profile_of(id).intermittent
     }
 
     /// The members that a recovery removes: the silent ones. The silence of an intermittent host says nothing, so it
@@ -265,7 +260,7 @@ impl ClusterContext {
 
     /// Begins or continues an anti-entropy sync.
     pub(super) fn sync(&mut self, to: NodeId, at: SyncProgress) {
-        let request = self.replica.begin_sync(&to, at.resume_after);
+        let request = self.replica.begin_sync(at.resume_after);
         self.call(to, CallPurpose::Digests(at), request);
     }
 
@@ -291,12 +286,9 @@ impl ClusterContext {
         self.outputs.extend(bytes.map(|bytes| ClusterOutput::Datagram { to, bytes }));
     }
 
-    /// Sends a packet that only nodes from `release` on can decode, unless one of the two runs an earlier one.
-    pub(super) fn send_since(&mut self, release: Release, to: &NodeId, packet: &GossipPacket) {
-        if let Some(node) = self.replica.node(to)
-            && Release::of(&node.program) >= release
-            && Release::of(&self.own.program) >= release
-        {
+    /// Sends a packet to the control address in a member's description, if that has arrived.
+    pub(super) fn send_to_member(&mut self, to: &NodeId, packet: &GossipPacket) {
+        if let Some(node) = self.replica.node(to) {
             self.send(node.control, packet);
         }
     }

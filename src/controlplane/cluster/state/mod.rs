@@ -131,7 +131,7 @@ use self::reclaim::RangeReclaim;
 use self::seats::VoterSeats;
 use self::sightings::ClusterSightings;
 use self::tombstones::TombstoneCollector;
-use super::entry::{EndpointBody, EntryBody, EntryKey, IpamResource, NodeBody, NodeId};
+use super::entry::{EndpointBody, EntryKey, IpamResource, NodeBody, NodeId};
 use super::owned::OwnedRanges;
 use super::replica::Replica;
 use super::secret::envelope::{EnvelopeOpener, EnvelopeSealer};

@@ -27,11 +27,11 @@ pub enum GossipPacket {
         /// Whether the sender's own probes to the receiver get no answers.
         unanswered: bool,
     },
-    /// The sender's syncs with the receiver fail, so the receiver is to begin one. From version 0.5 on.
+    /// The sender's syncs with the receiver fail, so the receiver is to begin one.
     SyncWanted,
-    /// What the sender cannot tell by entries, since these wait for its disk. From version 0.5 on.
+    /// What the sender cannot tell by entries, since these wait for its disk.
     DiskReport(DiskReport),
-    /// The sender measures lasting loss on its path to the receiver. From version 0.7 on.
+    /// The sender measures lasting loss on its path to the receiver.
     LossReport {
         /// 0 says that the loss has ended.
         percent: u8,

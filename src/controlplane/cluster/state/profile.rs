@@ -1,7 +1,6 @@
 //! What members say of themselves in their [`NodeProfile`].
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 use super::ClusterState;
 use crate::cluster::entry::NodeId;
@@ -18,7 +17,6 @@ impl ClusterState {
             && self.local.takes_part
             && !self.local.store_failed
             && self.removed_by().is_none()
-            && self.level() >= Release::WITH_HIDDEN_HOSTS
     }
 
     /// Tells the others of this node's profile, if that is new and may be written now.

@@ -339,7 +339,7 @@ impl PaxosProposer {
         let voters_up: BTreeSet<NodeId> = voters.iter().copied().filter(|id| *id == me || local.is_up(id)).into_set();
         let would_lack_quorum = !voters_up.is_empty() && !is_majority(voters_up.len(), &voters);
         let has_candidates = !old_voters.contains(&me) || !seats::candidates(local, &old_voters).is_empty();
-        if would_lack_quorum && has_candidates && seats::all_support_stand_ins(local, &voters_up) {
+        if would_lack_quorum && has_candidates {
             voters = voters_up;
         }
 

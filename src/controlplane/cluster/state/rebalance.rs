@@ -4,7 +4,6 @@
 //! free addresses, and gives the rest to a steady one. These are ordinary transfers.
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 use super::{ClusterState, reclaim};
 use crate::cluster::allocate::CLUSTER_RESOURCES;
@@ -100,11 +99,10 @@ impl ClusterState {
         self.after_changes(now);
     }
 
-    /// The members that are up and not leaving. Older versions of vxmesh are left out: they would never accept a range
-    /// that arrives before they know its network.
+    /// The members that are up and not leaving.
     fn takers_of_unasked_ranges(&self) -> Vec<NodeId> {
         let mut takers = self.heirs();
-        takers.retain(|id| self.is_staying(id) && self.release_of(id) >= Release::WITH_UNASKED_TRANSFERS);
+        takers.retain(|id| self.is_staying(id));
         takers
     }
 

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 use super::ClusterContext;
 use crate::cluster::entry::{EntryKey, NodeId};
@@ -52,9 +51,7 @@ impl VoterSeats {
             self.vacant_until = now + VACANCY_LIFETIME;
         }
         self.seats = self.seats.max(voters.len());
-        if all_support_stand_ins(local, &voters) {
-            self.unseated.extend(self.voters.difference(&voters).map(|id| (*id, now)));
-        }
+        self.unseated.extend(self.voters.difference(&voters).map(|id| (*id, now)));
         self.unseated.retain(|id, _| local.replica.is_member(id));
         self.voters = voters;
     }
@@ -75,7 +72,7 @@ impl VoterSeats {
     /// One member for each vacant seat. All voters must choose the same, so the order of admission decides.
     pub(super) fn choose_stand_ins(&self, local: &ClusterContext, now: Now) -> BTreeSet<NodeId> {
         let vacant = self.seats.saturating_sub(self.voters.len());
-        if vacant == 0 || now >= self.vacant_until || !all_support_stand_ins(local, &self.voters) {
+        if vacant == 0 || now >= self.vacant_until {
             return BTreeSet::new();
         }
         let mut candidates = candidates(local, &self.voters);
@@ -85,13 +82,6 @@ impl VoterSeats {
         });
         candidates.into_iter().take(vacant).into_set()
     }
-}
-
-/// Whether these voters fill vacant seats at once. Earlier releases wait for the probation.
-pub(super) fn all_support_stand_ins(local: &ClusterContext, voters: &BTreeSet<NodeId>) -> bool {
-    voters
-        .iter()
-        .all(|id| local.replica.node(id).is_some_and(|node| Release::of(&node.program) >= Release::WITH_STAND_INS))
 }
 
 /// The other members that are up, do not vote, and mean to stay and to vote.

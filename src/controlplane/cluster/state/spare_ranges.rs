@@ -2,7 +2,6 @@
 //! only the ranges of removed nodes are left.
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 use super::{ClusterState, reclaim};
 use crate::cluster::allocate::{AUTOMATIC_VNIS, BlockSupply, IpamView, spare_part, spare_share};
@@ -110,11 +109,9 @@ impl ClusterState {
         }
     }
 
-    /// The members that are up and mean to stay. Older versions of vxmesh are left out: they would use spare blocks
-    /// first instead of keeping them in reserve.
+    /// The members that are up and mean to stay.
     fn members_that_keep_spares(&self) -> Vec<NodeId> {
         let mut members = self.up();
-        members.retain(|id| self.release_of(id) >= Release::WITH_SPARE_RANGES);
         members.retain(|id| self.local.replica.node(id).is_some_and(|node| !node.leaving));
         members
     }

@@ -230,10 +230,10 @@ fn replaceable_lost_voters(
     electable: usize,
 ) -> BTreeSet<NodeId> {
     let away: BTreeSet<NodeId> = voters.iter().copied().filter(|id| is_long_away(local, now, id)).into_set();
-    let mut replacements = electable;
-    if !away.is_empty() && seats::all_support_stand_ins(local, &(voters - &away)) {
-        replacements = replacements.max(seats::candidates(local, voters).len());
+    if away.is_empty() {
+        return away;
     }
+    let replacements = electable.max(seats::candidates(local, voters).len());
     away.into_iter().take(replacements).into_set()
 }
 

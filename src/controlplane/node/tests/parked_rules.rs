@@ -1,4 +1,4 @@
-//! The rules of stopped containers, over removed networks, restarts and downgrades.
+//! The rules of stopped containers, over removed networks and restarts.
 
 use vxmesh_datapath::core::policy::{Labels, Subject};
 
@@ -66,7 +66,7 @@ fn rules_outlive_a_network_that_is_removed_under_their_container() {
 }
 
 #[test]
-fn a_rule_that_is_removed_during_a_downgrade_does_not_come_back() {
+fn a_rule_that_is_removed_from_the_entries_alone_does_not_come_back() {
     for is_red_removed in [false, true] {
         let (mut host, on_red, blue) = closed_container();
         let on_blue = join(&mut host, &blue, 102, Labels::new(), None);
@@ -75,7 +75,7 @@ fn a_rule_that_is_removed_during_a_downgrade_does_not_come_back() {
             remove(&mut host, &on_red.network);
         }
 
-        // The earlier version changes the entries, and leaves the stored rows as they are.
+        // Only the entries change, as in a state that 0.6 has last written. The stored rows stay as they are.
         let rows = stored_rows(&host);
         change(&mut host, &Subject::Endpoint(on_blue.id), &[], &[RULE]);
         leave(&mut host, &on_blue);

@@ -136,7 +136,7 @@ fn a_range_of_ports_that_was_closed_in_parts_can_be_published_again() {
 }
 
 #[test]
-fn edits_are_few_and_yield_to_a_host_of_an_earlier_version() {
+fn edits_are_few_and_yield_to_a_stored_update_from_before_edits() {
     let (mut hosts, web) = shop();
     for n in 0..200 {
         update_network(&mut hosts[0], web, json!({"labels_add": {n.to_string(): "new"}}));
@@ -153,8 +153,22 @@ fn edits_are_few_and_yield_to_a_host_of_an_earlier_version() {
     hosts[1].machine.publish_network(NOW, &network);
     sync(&mut hosts);
     assert_eq!(hosts[0].tables.get_network(&web).unwrap().labels["199"], "old");
-    update_network(&mut hosts[0], web, json!({"labels_add": {"a": "b"}}));
     assert_eq!(edits(&hosts[0]), 0);
+}
+
+/// After an upgrade with all daemons stopped, a host that is still off has its old description.
+#[test]
+fn concurrent_updates_merge_beside_a_description_that_is_too_old() {
+    let (mut hosts, web) = shop();
+    run_version(&mut hosts[1], "0.3.0");
+    sync(&mut hosts);
+
+    update_network(&mut hosts[0], web, json!({"labels_add": {"first": "1"}}));
+    update_network(&mut hosts[1], web, json!({"labels_add": {"other": "2"}}));
+    update_network(&mut hosts[1], web, json!({"labels_add": {"second": "3"}}));
+    sync(&mut hosts);
+
+    assert!(hosts[0].tables.get_network(&web).unwrap().labels.keys().eq(["first", "other", "second"]));
 }
 
 #[test]
@@ -201,10 +215,6 @@ fn the_backends_of_a_drained_node_get_no_new_flows_on_any_host() {
             assert_eq!(network.vip(vip).unwrap().backends[0].standing, standing);
         }
     }
-    run_version(&mut hosts[1], "0.2.0");
-    sync(&mut hosts);
-    let why = hosts[0].set_drained(NOW, true).unwrap_err().to_string();
-    assert!(why.contains("needs vxmesh 0.3") && why.contains("upgrade n2"), "{why}");
 }
 
 #[test]

@@ -59,15 +59,6 @@ fn check_loopback_ports(ports: &[Published], taken: &PortsByNumber<'_>) -> Resul
 }
 
 impl Tables {
-    /// Finds the first port which a remote container also publishes.
-    pub fn published_elsewhere<'a>(&self, ports: &'a [Published]) -> Option<&'a Published> {
-        let others = by_number(self.publishers().filter(|owner| owner.is_elsewhere()));
-        ports.iter().find(|port| {
-            let mut same = others.get(&(port.protocol, port.published)).into_iter().flatten();
-            same.any(|(_, other)| other.clashes_with(port))
-        })
-    }
-
     /// Chooses missing port numbers of a service, and checks that hosts can open all its ports.
     pub fn assign_ports(&self, service: &Id, ports: &mut [Published]) -> Result<(), Refusal> {
         self.assign_and_check(ports, |other| other.id() != service)

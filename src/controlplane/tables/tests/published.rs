@@ -205,7 +205,7 @@ fn each_host_leads_a_port_to_its_own_container() {
     assert_eq!(called, expected);
     // The next container answers for a host that is away.
     tables.remove_endpoint(&id(10));
-    tables.put_endpoint(EndpointRecord { silent: true, ..far(2, &port) });
+    silence(&mut tables, "192.0.2.2");
     let next = "0.0.0.0:80>10.1.0.3:8080 [::]:80>10.1.0.3:8080";
     assert_eq!(port_states(&mut tables), [next, "no container is ready"]);
 }

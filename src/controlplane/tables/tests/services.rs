@@ -273,7 +273,7 @@ fn an_endpoint_of_a_silent_host_keeps_its_connections_and_takes_no_new_ones() {
     };
     assert_eq!(standings(&mut tables), [BackendHealth::Ready; 2]);
 
-    assert!(tables.put_endpoint(EndpointRecord { silent: true, ..far.clone() }));
+    assert!(silence(&mut tables, "192.0.2.2"));
     assert_eq!(standings(&mut tables), [BackendHealth::Ready, BackendHealth::Unhealthy]);
     let plan = tables.plan();
     let network = plan.network(Vni::new(4096).unwrap()).unwrap();
@@ -288,10 +288,10 @@ fn an_endpoint_of_a_silent_host_keeps_its_connections_and_takes_no_new_ones() {
     refused(tables.endpoint("far"), "there is no endpoint");
     refused(tables.endpoint(&id(11).to_string()), "there is no endpoint");
 
-    assert!(tables.put_endpoint(far.clone()));
+    assert!(tables.set_peer_states([].into()));
     assert_eq!(standings(&mut tables), [BackendHealth::Ready; 2]);
     assert_eq!(resolve(&mut tables, "far"), Some(vec![ip("10.1.0.11")]));
-    tables.put_endpoint(EndpointRecord { silent: true, ..far });
+    silence(&mut tables, "192.0.2.2");
     assert!(tables.remove_endpoint(&id(11)));
     assert_eq!(standings(&mut tables), [BackendHealth::Ready]);
 }
@@ -369,7 +369,8 @@ fn an_endpoint_takes_the_place_of_one_of_a_silent_host() {
     tables.bind(&id(10), PortId(10));
     let old = remote(1, 11, "db", &["10.1.0.11"], "192.0.2.2");
     let new = EndpointRecord { mac: old.mac, ..remote(1, 12, "db", &["10.1.0.12"], "192.0.2.3") };
-    tables.put_endpoint(EndpointRecord { silent: true, ..old.clone() });
+    tables.put_endpoint(old.clone());
+    silence(&mut tables, "192.0.2.2");
     tables.put_endpoint(new);
     assert_eq!(resolve(&mut tables, "db"), Some(vec![ip("10.1.0.12")]));
     let plan = tables.plan();

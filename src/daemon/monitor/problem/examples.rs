@@ -29,7 +29,6 @@ const BY_ARGUMENT: &[(&str, &str)] = &[
     ("id", "3f9c1a7be204"),
     ("if_attached", ""),
     ("if_moved", ""),
-    ("if_old", ""),
     ("if_silent", ""),
     ("interface", "eth1"),
     ("key", "vxmesh.allow"),
@@ -84,8 +83,6 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
         over"),
     ("records_left_out", "kind", "networks"),
     ("records_left_out", "refusal", "oversize"),
-    ("intermittent_ignored", "why", "--intermittent needs vxmesh 0.4 on all hosts in the cluster: upgrade host-b \
-        first, or remove permanently lost hosts with `vxmesh node rm NODE`"),
     ("ranges_unsettled", "command", "`vxmesh node rm host-b host-c`"),
     ("ranges_exhausted", "command", "`vxmesh node rm host-b host-c`"),
     ("config_refused", "why", "/etc/vxmesh/vxmesh.toml, line 3: unknown key \"behind_nat\": did you mean \
@@ -238,9 +235,6 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("unreached_translated", "finding", "sees this host at 203.0.113.8 instead of 192.168.1.2, so this host is behind \
         NAT: restart this daemon with --behind-nat (`behind-nat = true` in /etc/vxmesh/vxmesh.toml), or with \
         --advertise 203.0.113.8 --listen 192.168.1.2 if the ports are forwarded"),
-    ("unreached_maybe_translated", "address", "192.168.1.2"),
-    ("unreached_maybe_translated", "remedy", "restart this daemon with --behind-nat (`behind-nat = true` in \
-        /etc/vxmesh/vxmesh.toml), or with --advertise PUBLIC-ADDRESS --listen 192.168.1.2 if the ports are forwarded"),
     ("unreached_link_blocked", "port", "4789"),
     ("unreached_other_data_port", "port", "4790"),
     ("unreached_other_data_port", "own", "4789"),

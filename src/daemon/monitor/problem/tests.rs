@@ -174,7 +174,7 @@ fn no_part_shows_a_pasted_token() {
 #[test]
 fn a_problem_that_advises_a_setting_says_restart_or_reload() {
     // These name a setting as their cause.
-    let exempt = ["intermittent_ignored", "egress_short_of_privileged_ports", "seccomp_missing"];
+    let exempt = ["egress_short_of_privileged_ports", "seccomp_missing"];
     let keys = DaemonSettings::default().resolve().unwrap().by_key();
     for (ActiveProblem { code, what, .. }, _) in codes::all(&examples::value) {
         let is_named = |key: &String| what.contains(&format!(" --{key}")) || what.contains(&format!("key `{key}`"));

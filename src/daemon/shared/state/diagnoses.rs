@@ -23,9 +23,6 @@ pub(in crate::daemon) enum UnreachableCause {
     NoCallBack(IpAddr),
     /// The member sees this host's `local` address as another one than the advertised.
     Translated { local: IpAddr, seen: IpAddr },
-    /// As [`UnreachableCause::GossipBlocked`], between this host's private address and the public one of a member that
-    /// is too old to tell what it sees.
-    MaybeTranslated,
     /// TCP passes, and UDP to the gossip port does not, in at least one direction.
     GossipBlocked,
     /// One of the two is hidden. Requests pass, and the datagrams of their link do not.

@@ -127,8 +127,11 @@ fn those_who_say_little_pass_first() {
     // The entries are more than a message has room for.
     a.accept(id(3), (0..300).map(longest).collect());
     a.accept(id(4), (0..40).map(|n| long(4, n, 50)).collect());
-    let part = b.answer_digests(&digests(a), None);
-    let (RpcRequest::Exchange { entries, want }, _) = a.ask_exchange(None, &part).unwrap() else { panic!() };
+    let keys = b.answer_bucket_keys((0..64).flat_map(buckets::buckets_in).collect(), None);
+    let step = a.continue_sync(None, &keys);
+    let Some(SyncStep::Compared { exchange: Some((RpcRequest::Exchange { entries, want }, _)), .. }) = step else {
+        panic!("{step:?}")
+    };
     b.answer_exchange(id(1), entries, &want);
     assert_eq!(count(b, 4), 40);
 }

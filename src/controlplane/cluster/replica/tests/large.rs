@@ -22,6 +22,27 @@ fn a_large_sync_ends_when_all_is_equal_or_nothing_helps() {
     assert_eq!(b.answer_digests(&same, None), nothing);
 }
 
+/// A node of 0.10 asks so while it lacks the other's description.
+#[test]
+fn a_comparison_by_realms_is_answered_with_the_differing_keys_in_parts() {
+    let mut replica = cluster(1).remove(0);
+    let without_endpoints = digests(&replica);
+    // Only the keys are sent, so the entries need no valid signatures.
+    let mut unsigned = identity(1).sign_entry(EntryKey::Token, EntryVersion(9), Some(endpoint(1)));
+    let keys: Vec<EntryKey> = (0..8300).map(|n| endpoint_key(1, n)).collect();
+    for (n, key) in keys.iter().enumerate() {
+        unsigned.signature.r[..8].copy_from_slice(&(n as u64).to_be_bytes());
+        replica.insert(SignedEntry { key: *key, ..unsigned.clone() });
+    }
+
+    let first = replica.answer_digests(&without_endpoints, None);
+    let second = replica.answer_digests(&without_endpoints, first.end);
+
+    assert!(first.end.is_some() && second.end.is_none());
+    assert_eq!(first.realms, [keys[0].realm()]);
+    assert!(first.have.iter().chain(&second.have).map(|(key, ..)| key).eq(&keys));
+}
+
 /// Both replicas have most of the endpoints, and each has some that the other lacks.
 #[test]
 #[ignore = "slow: the gate runs it"]

@@ -60,20 +60,6 @@ fn a_burst_of_deletions_is_listed_at_once_and_signs_no_live_entry_again() {
 }
 
 #[test]
-fn lists_wait_for_the_last_member() {
-    let mut replicas = cluster(2);
-    replicas[1].write(EntryKey::Node(id(2)), Some(node_of_release("0.2.0")));
-    let (new, old) = pair(&mut replicas, 0, 1).unwrap();
-    sync(new, old);
-    write_endpoint(new, 1, true);
-    write_endpoint(new, 1, false);
-    new.accept(id(2), vec![identity(2).sign_entry(network_key(1), EntryVersion(50), None)]);
-    assert!(!new.list_live_keys());
-    new.list_deleted_keys();
-    assert_eq!((tombstones(new), new.has_extensions()), (2, false));
-}
-
-#[test]
 fn a_deleted_network_stays_away_after_more_deletions_than_there_are_tombstones() {
     let mut replicas = cluster(2);
     let (busy, away) = pair(&mut replicas, 0, 1).unwrap();

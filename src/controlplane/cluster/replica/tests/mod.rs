@@ -133,16 +133,15 @@ fn node_of_release(program: &str) -> EntryBody {
     EntryBody::Node(NodeBody { program: program.into(), ..node })
 }
 
-/// Runs a whole sync, by realms or by buckets as the releases allow. Returns in how many rounds entries were exchanged.
+/// Runs a whole sync. Returns in how many rounds entries were exchanged.
 fn sync(a: &mut Replica, b: &mut Replica) -> usize {
     let (me, to) = (a.me(), b.me());
     let (mut rounds, mut before, mut behind) = (0, 0, None);
     loop {
-        let mut query = a.begin_sync(&to, behind);
+        let mut query = a.begin_sync(behind);
         let (exchange, end) = loop {
             fits(&query);
             let answer = match query {
-                RpcRequest::Digests { realms, .. } => RpcResponse::Summaries(b.answer_digests(&realms, behind)),
                 RpcRequest::GroupDigests { digests, .. } => b.answer_group_digests(&digests, behind),
                 RpcRequest::BucketKeys { buckets, .. } => b.answer_bucket_keys(buckets, behind),
                 other => panic!("{other:?}"),
@@ -203,7 +202,7 @@ enum Step {
         from: usize,
         to: usize,
     },
-    /// A replica replaces its tombstones by lists, if the level allows it.
+    /// A replica replaces its tombstones by lists.
     List(usize),
 }
 

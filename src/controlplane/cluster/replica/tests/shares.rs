@@ -59,7 +59,7 @@ fn a_write_that_does_not_fit_is_refused_after_a_warning_and_containers_still_sta
 }
 
 #[test]
-fn the_budget_grows_with_the_members_unless_one_runs_an_earlier_version() {
+fn the_budget_grows_with_the_members() {
     let mut replica = cluster(1).remove(0);
     let EntryBody::Endpoint(body) = endpoint(1) else { panic!() };
     let body = Some(EntryBody::Endpoint(EndpointBody { aliases: vec!["a".repeat(63); 60], ..body }));
@@ -72,12 +72,6 @@ fn the_budget_grows_with_the_members_unless_one_runs_an_earlier_version() {
     assert_eq!((replica.accept(id(2), vec![news]), replica.refused().len()), (1, 0));
     assert_eq!(try_write(&mut replica, endpoint_key(1, 1), Some(endpoint(1))), Ok(()));
     assert_eq!(replica.room_warnings().count(), 0);
-
-    let old = identity(2).sign_entry(EntryKey::Node(id(2)), EntryVersion(201), Some(node_of_release("0.2.0")));
-    replica.accept(id(2), vec![old]);
-    let refusal = try_write(&mut replica, endpoint_key(1, 2), Some(endpoint(1))).unwrap_err();
-    assert!(refusal.ends_with("older than vxmesh 0.3: upgrade n"), "{refusal}");
-    assert_eq!(replica.endpoints().count(), 119 * 30 + 2, "nothing gives way because the level falls");
 }
 
 #[test]
@@ -114,7 +108,7 @@ fn the_shares_of_made_up_members_have_a_limit_together() {
     assert_eq!(replica.endpoints().count(), 30);
 }
 
-/// The numbers are those of 0.9. With others, the hosts of a mixed cluster would evict different entries.
+/// With other numbers, the hosts of a mixed cluster would evict different entries.
 #[test]
 fn entries_cost_as_much_as_in_released_versions() {
     let cost = |(key, body)| budget::cost(&identity(1).sign_entry(key, EntryVersion(60), body));

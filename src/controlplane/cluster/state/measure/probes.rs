@@ -18,7 +18,6 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::is_hidden;
 use vxmesh_datapath::core::hidden::{LINK_GOSSIP_OVERHEAD, relay_overhead};
 use vxmesh_datapath::core::pmtu::{self, PathStatus, PmtuProber};
-use vxmesh_datapath::core::release::Release;
 
 use super::loss::{
     HeavyLossDetector, LOSS_PROBE_INTERVAL, LOSS_REPORT_LIFETIME, LossMeter, LossPause, LossProbeSize, MeterVerdict,
@@ -189,7 +188,7 @@ impl PathProbes {
         for (id, mut meter) in due {
             let verdict = meter.evaluate(now, local.timeout_for(&id, PROBE_TIMEOUT));
             if let Some(percent) = meter.take_report(now, verdict) {
-                local.send_since(Release::WITH_LOSS_REPORTS, &id, &GossipPacket::LossReport { percent });
+                local.send_to_member(&id, &GossipPacket::LossReport { percent });
             }
 
             if let MeterVerdict::Pause(pause) = verdict {
@@ -347,7 +346,6 @@ impl PathProbes {
         let Some(node) = local.replica.node(&sender) else { return };
         let vtep = node.vtep;
         let control = node.control;
-        let sends_loss_reports = Release::of(&node.program) >= Release::WITH_LOSS_REPORTS;
         let unanswered = self.checks.get(&sender).is_some_and(|check| check.outbound.is_doubted());
         let answer = GossipPacket::ProbeSeen { nonce, unanswered };
         if back {
@@ -359,8 +357,8 @@ impl PathProbes {
         // A sender that asks for an answer by the data port doubts the path, so measure the loss here too, unless that
         // was done recently. If only the sender's direction loses packets, this host's usual probes would all pass.
         let metered = self.timings.get(&sender).and_then(|timing| timing.metered);
-        // During a pause, one host's spot check is enough, if that host will report what it finds.
-        let awaits_report = sends_loss_reports && self.loss_pauses.contains_key(&sender);
+        // During a pause, one host's spot check is enough, since that host reports what it finds.
+        let awaits_report = self.loss_pauses.contains_key(&sender);
         if back && !awaits_report && metered.is_none_or(|end| now >= end + LOSS_METER_HOLD_DOWN) {
             self.start_meter(local, now, sender);
         }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 use super::path_check::ProbeDirection;
 use super::probes::PathProbes;
@@ -119,7 +118,7 @@ impl SyncWatch {
             // In a large cluster, two members seldom exchange a datagram by themselves.
             probes.ping(local, now, id, ProbeDirection::Control, 0);
             if member.failures > 0 {
-                local.send_since(Release::WITH_SYMPTOM_REPORTS, id, &GossipPacket::SyncWanted);
+                local.send_to_member(id, &GossipPacket::SyncWanted);
             }
             if !is_syncing_with(local, id) {
                 local.sync(*id, SyncProgress::default());

@@ -80,7 +80,7 @@ fn numbers_in_use_go_only_to_an_heir_that_knows_of_the_use() {
     mesh.hosts[0].reserve(network(1).id, IpAddr::from([10, 1, 0, 7]), Now::MAX);
     let is_informed = |mesh: &mut Mesh| {
         let answer = mesh.hosts[1].request(mesh.now, id(0), ClusterState::ASK_HEIR);
-        matches!(answer, RpcResponse::Ranges(digest) if mesh.hosts[0].is_informed(&id(1), digest))
+        matches!(answer, RpcResponse::Ranges(digest) if mesh.hosts[0].is_informed(digest))
     };
     assert!(!is_informed(&mut mesh));
     mesh.hosts[0].hand_over(mesh.now, id(1), false);

@@ -60,7 +60,7 @@ fn a_member_without_a_description_counts_as_the_oldest_supported_release() {
     assert_eq!(mesh.hosts[0].release_of(&id(1)), Release::OLDEST_SUPPORTED);
     assert_eq!((mesh.hosts[0].level(), mesh.too_old(0)), (Release::OLDEST_SUPPORTED, vec![]));
 
-    let request = mesh.hosts[0].replica().begin_sync(&id(1), None);
+    let request = mesh.hosts[0].replica().begin_sync(None);
     let response = mesh.hosts[1].request(mesh.now, id(0), request);
     assert!(mesh.hosts[0].replica().continue_sync(None, &response).is_some(), "{response:?}");
 }

@@ -307,7 +307,7 @@ fn a_mute_host_tells_nothing_new() {
     mesh.run(20_000);
     assert_eq!(mesh.hosts[1].networks().count(), 0);
     assert!(mesh.hosts[1].is_up(&id(0)), "it still answers probes");
-    let request = mesh.hosts[1].replica().ask_digests(None);
+    let request = mesh.hosts[1].replica().begin_sync(None);
     let now = mesh.now;
     assert!(matches!(mesh.hosts[0].request(now, id(1), request), RpcResponse::Refused(_)));
     let own = identity(7).sign_entry(EntryKey::Node(id(7)), EntryVersion(1), Some(EntryBody::Node(node(7))));

@@ -33,9 +33,6 @@ problems! {
             Do "restart a reachable member without --behind-nat, then run `vxmesh cluster join --token - HOST` on the \
                 others, where HOST is that member"
             Or "add a public host with `vxmesh cluster invite HOST`";
-        /// Until then, this host may become a voter, and earlier versions report its absence.
-        Host intermittent_ignored(why) => "--intermittent is not in effect yet"
-            Advises "{why}";
         Cluster voters_away(voters, away) => "the cluster has no spare voter"
             So "if one of the voters {voters} is lost, only `vxmesh cluster recover` can remove hosts"
             Do "bring {away} back online"

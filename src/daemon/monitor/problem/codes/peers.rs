@@ -40,14 +40,14 @@ problems! {
         Peer unreached_refuses[node]() => "host {node} is running, but is not participating in the cluster"
             And "its containers are unreachable"
             Do "run `vxmesh status` on that host";
-        Path data_port_closed_to[node](port, host, if_silent, if_old) => "UDP traffic from {host} is not reaching port \
+        Path data_port_closed_to[node](port, host, if_silent) => "UDP traffic from {host} is not reaching port \
             {port} on {node}"
             And "their containers cannot reach each other"
-            Do "{if_silent}open the port in firewalls and security groups{if_old}";
-        Path data_port_closed_from[node](port, host, if_silent, if_old) =>
+            Do "{if_silent}open the port in firewalls and security groups";
+        Path data_port_closed_from[node](port, host, if_silent) =>
             "UDP traffic from {node} is not reaching port {port} on {host}"
             And "their containers cannot reach each other"
-            Do "{if_silent}open the port in firewalls and security groups{if_old}";
+            Do "{if_silent}open the port in firewalls and security groups";
         Path path_narrow[node]() unless path_lossy => "large packets are not reaching {node}"
             And "containers are using smaller packets"
             Do "run `vxmesh ping {node:#}` to see the size limit and how to fix it";
@@ -117,12 +117,6 @@ problems! {
         Path unreached_translated[node](finding) =>
             "host {node} sees this host at an address other than the advertised one"
             Advises "host {node} {finding}";
-        Path unreached_maybe_translated[node](address, remedy, port) => "host {node} answers over TCP but not over UDP"
-            Why "it has a public address, but this host advertises the private address {address}"
-            When "if this host is behind NAT"
-            Do "{remedy} (--behind-nat needs vxmesh 0.3 on all members)"
-            When "otherwise"
-            Do "open UDP port {port} in both directions";
         Path unreached_gossip_blocked[node](port, host) =>
             "UDP port {port} is blocked between {host} and {node}, although TCP works"
             So "the two hosts cannot exchange gossip messages"
