@@ -1,4 +1,4 @@
-//! Today's daemon starts on the states of hosts that served Docker with 0.8 and 0.9.
+//! Today's daemon starts on the states of hosts that served Docker with 0.8, 0.9 and 0.10.
 //!
 //! Each archive has a stand-in for that host's dockerd, `dockerd.py`, with dockerd's networks and containers.
 //!
@@ -21,6 +21,15 @@
 //! | `pair` | that it is plain, and also on the network `inner`, which has a rule |
 //! | `refused` | dockerd's error, with vxmesh's promise to start it again |
 //! | `kept`, `lost`, `doubt` | they run, and the loss of Docker's bridge was averted, is due to `own`, or is suspected |
+//!
+//! The state of 0.10 has only stopped containers, and services without backends:
+//!
+//! | object | what is stored of it |
+//! | --- | --- |
+//! | containers `reader`, `heir` | that `vxmesh.docker-api` is the first one's own label; both images are removed |
+//! | networks `green`, `six` | both are dual-stack; Docker has created `six`, with a /64 that nobody has named |
+//! | service `db` | ports that are bound to an address, an interface or one address family |
+//! | services `site`, `shop` | ingress rules with subnets of both families; only `shop` is on a dual-stack network |
 
 use std::process::Output;
 
@@ -89,6 +98,11 @@ fn address_of(host: &Host, container: &str) -> String {
     host.run(&format!("ip -n bar-{container} -4 -brief address show eth0 | awk '{{ print $3 }}'"))
 }
 
+/// Writes today's level into a recorded list: it rises at once with a host that is its cluster's only member.
+fn raise_level(version: &str) -> impl Fn(&str) -> String {
+    move |list| list.replace(&format!(r#""level":"{version}""#), &format!(r#""level":"{}""#, release()))
+}
+
 #[test]
 fn a_docker_host_of_0_8_goes_on_whole() {
     need!(can_run());
@@ -140,9 +154,7 @@ fn a_docker_host_of_0_9_goes_on_whole() {
     let host = &booting_host_of_0_9();
     let has_note = |words: &str| host.run("vxmesh status --format json || true").contains(words);
 
-    // The host is its cluster's only member, so the level rises with it.
-    let raise_level = |list: &str| list.replace(r#""level":"0.9""#, &format!(r#""level":"{}""#, release()));
-    Files::of("0.9")[0].wait_same_output(|line| host.run(&format!("vxmesh {line}")) + "\n", raise_level);
+    Files::of("0.9")[0].wait_same_output(|line| host.run(&format!("vxmesh {line}")) + "\n", raise_level("0.9"));
     host.run("! grep 'cannot re' /var/log/vxmesh.log");
     assert!(has_note("\"lost started without Docker's bridge because container own"));
 
@@ -167,5 +179,83 @@ fn only_containers_that_0_9_has_stored_as_plain_get_dockers_bridge_at_a_boot() {
         start_container(host, name).unwrap();
         let route = host.run(&format!("ip -n bar-{name} route show default"));
         assert_eq!(route.contains("bridge0"), gets_bridge, "{name}: {route}");
+    }
+}
+
+/// The recorded host of 0.10 with today's daemon. One of its ports is bound to the interface `u0`.
+fn host_of_0_10() -> Host {
+    let host = restored_host("0.10", 1, "");
+    host.run("ip link add docker0 type bridge; ip link add u0 type bridge; ip link set u0 up");
+    host.run("ip address add 198.51.100.1/24 dev u0");
+    start_daemon(&host, "h1");
+    host
+}
+
+#[test]
+fn a_docker_host_of_0_10_goes_on_whole() {
+    need!(can_run());
+    let host = &host_of_0_10();
+
+    Files::of("0.10")[0].wait_same_output(|line| host.run(&format!("vxmesh {line}")) + "\n", raise_level("0.10"));
+    host.run("! grep 'cannot re' /var/log/vxmesh.log");
+
+    assert_only_own_label_makes_a_reader(host);
+    assert_both_families_work(host);
+    assert_ports_are_bound_and_ruled(host);
+}
+
+/// Without the images, only the daemon's own table tells whose label each container has.
+fn assert_only_own_label_makes_a_reader(host: &Host) {
+    start_container(host, "reader").unwrap();
+    start_container(host, "heir").unwrap();
+
+    let reads = |name: &str| {
+        let curl = "curl --silent --fail --noproxy '*' --max-time 5 http://127.0.0.11:2375/containers/json";
+        host.try_run(&format!("ip -n bar-{name} link set lo up; ip netns exec bar-{name} {curl}")).status.success()
+    };
+    wait_until("`reader` reads Docker's API", || reads("reader"));
+    host.wait_problem("docker_api_unserved", &["heir"]);
+    assert!(!reads("heir"));
+}
+
+/// The stand-in gives its containers no IPv6 address, so this attaches namespaces.
+fn assert_both_families_work(host: &Host) {
+    for (network, subnet) in [("green", "fdbd:8c2c:6c81:4186:"), ("six", "fdaf:d11b:187f:7ea5:")] {
+        host.run(&format!("ip netns add {network}; vxmesh attach {network} --netns {network}"));
+        let addresses = host.run(&format!("ip -n {network} -brief address show eth0"));
+        assert!(addresses.contains(" 10.93.") && addresses.contains(subnet), "{network}: {addresses}");
+        let ping = format!("ip netns exec {network} busybox ping -c 1 -W 1 {subnet}:1");
+        wait_until("the IPv6 gateway answers", || host.try_run(&ping).status.success());
+    }
+}
+
+fn assert_ports_are_bound_and_ruled(host: &Host) {
+    for (service, network) in [("db", "blue"), ("site", "blue"), ("shop", "green")] {
+        let name = format!("{service}-1");
+        host.run(&format!("ip netns add {name}; vxmesh attach {network} --netns {name} --service {service}"));
+        host.run(&format!("ip netns exec {name} busybox httpd -p 80 -h /run/image/www"));
+    }
+    // A client of one of the host's own addresses has that address as its source.
+    for address in ["203.0.113.1/32", "2001:db8::1/128", "2001:db8:bad::1/128"] {
+        host.run(&format!("ip address add {address} dev lo"));
+    }
+    let answers = |at: &str| {
+        let curl = format!("curl --silent --fail --globoff --noproxy '*' --max-time 5 http://{at}/cgi-bin/page");
+        host.try_run(&curl).status.success()
+    };
+
+    // Each port with an address at which it answers, and one at which it must not.
+    let ports = [
+        (5432, "127.0.0.1", "192.0.2.1"),
+        (9000, "198.51.100.1", "192.0.2.1"),
+        (8081, "192.0.2.1", "[2001:db8::1]"),
+        (8082, "[2001:db8::1]", "192.0.2.1"),
+        (8080, "192.0.2.1", "[2001:db8::1]"),
+        (8443, "192.0.2.1", "203.0.113.1"),
+        (8443, "[2001:db8::1]", "[2001:db8:bad::1]"),
+    ];
+    for (port, open, closed) in ports {
+        wait_until(&format!("{open}:{port} answers"), || answers(&format!("{open}:{port}")));
+        assert!(!answers(&format!("{closed}:{port}")), "{closed}:{port}");
     }
 }

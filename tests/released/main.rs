@@ -1,28 +1,36 @@
-//! Holds the promises of released versions: their states open, their bytes are read, their command line and API go
-//! on working, and their hosts form one cluster with today's.
+//! Checks the promises to users of released versions:
+//!
+//! - What any release has stored still opens.
+//! - The last release's command line, API and library still work.
+//! - The last release forms a cluster with today's version, and a host can go back to it.
 //!
 //! | file | what it has |
 //! | --- | --- |
 //! | `program` | prints the path of a released program, and builds it if necessary |
-//! | `record` | records the state of a small cluster, once for each release |
+//! | `record` | records a release: its lists, its library, and the state of a small cluster |
 //! | `record-library` | its part for the Rust library |
-//! | `VERSION/` | what was recorded of a release |
+//! | `VERSION/` | each release's commit, state and bytes, and the last release's lists and library |
 //! | [`bytes`] | everything on disk and network is read and written as before |
-//! | [`lists`] | command line, API, schemas, metrics and configuration only grow |
-//! | [`library`] | programs for each release's Rust library compile |
+//! | [`lists`] | the last release's command line, API, schemas, metrics and configuration are still there |
+//! | [`library`] | a program for the last release's Rust library compiles |
 //! | [`new_types`] | the library's new types can grow |
 //! | [`states`] | today's daemons start on recorded states |
 //! | [`docker_state`] | the same for a host that serves Docker |
-//! | [`mixed`] | hosts of all versions in one cluster |
+//!
+//! The others run the last release's program:
+//!
+//! | file | what it has |
+//! | --- | --- |
+//! | [`mixed`] | hosts of both versions in one cluster |
 //! | [`drain`] | direct clients of a backend that drains, on a host of the release |
 //! | [`nat`] | hosts behind NAT beside a host of the release |
 //! | [`verbs`] | each version's command line at the other's daemon |
-//! | [`upgrade`] | one host after the other is upgraded, under connections |
+//! | [`upgrade`] | one host after the other is upgraded and goes back, under connections |
 //! | [`edge_process`] | the edge process of before the upgrade, and the way back |
 //! | [`workers`] | a host with several workers, and one of the release |
-//! | [`checksums`] | a host of the release gets complete TCP checksums |
-//! | [`plugins`] | today's plug-ins at an earlier daemon |
-//! | [`costs`] | a host pays no more than with the last release |
+//! | [`checksums`] | a host of the release gets partial TCP checksums |
+//! | [`plugins`] | today's plug-ins at the release's daemon |
+//! | [`costs`] | a host pays no more than with the release |
 
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
 
@@ -35,6 +43,7 @@ mod costs;
 mod docker_state;
 mod drain;
 mod edge_process;
+mod library;
 mod lists;
 mod mixed;
 mod nat;
@@ -54,7 +63,7 @@ use support::host::Host;
 support::ignore_without_root!();
 
 /// All released versions, each a directory beside this file.
-const RELEASED: &[&str] = &["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9"];
+const RELEASED: &[&str] = &["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10"];
 
 /// Returns today's version without its last number.
 fn release() -> &'static str {
@@ -65,6 +74,23 @@ fn release() -> &'static str {
 /// Returns a file that was recorded of a release.
 fn recorded(version: &str, name: &str) -> PathBuf {
     Path::new(support::ROOT).join("tests/released").join(version).join(name)
+}
+
+/// Returns a file that only the latest record has.
+fn last_recorded(name: &str) -> PathBuf {
+    recorded(RELEASED[RELEASED.len() - 1], name)
+}
+
+/// Whether `tests/released/record` runs the tests, so that they write the latest record.
+fn is_recording() -> bool {
+    std::env::var_os("VXMESH_RECORD").is_some()
+}
+
+#[test]
+fn the_oldest_supported_release_is_the_one_before_todays() {
+    // At a release, today's version is recorded before the number moves on.
+    let previous = RELEASED.iter().rfind(|version| **version != release()).unwrap();
+    assert_eq!(support::LAST_RELEASE.to_string(), *previous, "move Release::OLDEST_SUPPORTED");
 }
 
 /// Starts a host that runs this version of the program.

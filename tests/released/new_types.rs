@@ -1,13 +1,13 @@
-//! Each struct or enum that is new in the documented library is `#[non_exhaustive]`. Otherwise, its first release would
-//! freeze it: see [`crate::library`].
+//! Each struct or enum that is new in the documented library is `#[non_exhaustive]`. Otherwise, a later field or
+//! variant would break users' programs, and need an upgrade step: see [`crate::library`].
 //!
-//! rustdoc's JSON takes a nightly compiler and a minute, so this reads the sources, as rustfmt has laid them out.
+//! rustdoc's JSON is unstable and takes a minute, so this reads the sources, as rustfmt has laid them out.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::{RELEASED, recorded};
+use crate::last_recorded;
 
 const DOCUMENTED_MODULES: [&str; 3] = ["api", "client", "wire"];
 
@@ -49,11 +49,10 @@ fn exported_names(source: &str, is_released: impl Fn(&str) -> bool) -> Vec<&str>
     new.filter_map(|export| words(export.split(" as ").next().unwrap()).last()).collect()
 }
 
-/// Returns the last part of each path that a release has in a documented module.
+/// Returns the last part of each path that the last release has in a documented module.
 fn released_names() -> BTreeSet<String> {
-    let records: String = RELEASED.iter().map(|it| fs::read_to_string(recorded(it, "library")).unwrap()).collect();
-    let paths = records.lines().filter_map(|line| line.strip_circumfix("use vxmesh::", " as _;"));
-    let paths = paths.filter(|path| DOCUMENTED_MODULES.contains(&words(path).next().unwrap()));
+    let record = fs::read_to_string(last_recorded("library")).unwrap();
+    let paths = record.lines().filter_map(|line| line.strip_circumfix("use vxmesh::", " as _;"));
     let names = paths.map(|path| words(path).last().unwrap());
     names.map(str::to_owned).collect()
 }

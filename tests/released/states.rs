@@ -33,7 +33,7 @@ const AWAY: (&str, &str) = ("away", "10.72.0.99");
 const ABSENT_HOSTS: [&str; 2] = ["h2", "h3"];
 /// The releases whose states have what was new in them, and tests of their own. The others are as
 /// `tests/released/record` leaves them.
-const WITH_OWN_TESTS: [&str; 7] = ["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9"];
+const WITH_OWN_TESTS: [&str; 8] = ["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10"];
 type Records<'a> = TableDefinition<'a, &'static str, &'static [u8]>;
 const ENTRIES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("entries");
 
@@ -74,7 +74,7 @@ impl Files {
             }
             "0.5" => vec![files("h1", "data", Some("expected")), files("h3", "backup", None)],
             "0.6" | "0.7" | "0.8" => vec![files("h2", "data", Some("expected"))],
-            "0.9" => vec![files("h1", "data", Some("expected"))],
+            "0.9" | "0.10" => vec![files("h1", "data", Some("expected"))],
             _ => vec![files("north", "north/data", Some("north")), files("south", "south/data", Some("south"))],
         }
     }
@@ -113,23 +113,27 @@ impl Files {
 
     /// As [`Files::wait_same_lists`], for the lists, the export and the token that each state in [`WITH_OWN_TESTS`] has.
     pub(crate) fn wait_same_output(&self, vxmesh: impl Fn(&str) -> String, rename: impl Fn(&str) -> String) {
-        let endpoints = self.list("endpoint");
-        let ids: Vec<&str> = endpoints.as_array().unwrap().iter().map(|it| it["id"].as_str().unwrap()).collect();
-        let inspect_endpoints = format!("endpoint inspect {}", ids.join(" "));
-        let networks = self.list("inspect");
-        let ids: Vec<&str> = networks.as_array().unwrap().iter().map(|it| it["Id"].as_str().unwrap()).collect();
-        let inspect_networks = format!("network inspect {}", ids.join(" "));
+        let inspect = |what: &str, list: &str, key: &str| {
+            let rows = self.list(list);
+            let ids: Vec<&str> = rows.as_array().unwrap().iter().map(|it| it[key].as_str().unwrap()).collect();
+            format!("{what} inspect {}", ids.join(" "))
+        };
+        let inspect_networks = inspect("network", "inspect", "Id");
         let mut lists = vec![
             ("inspect", inspect_networks.as_str()),
-            ("endpoint", inspect_endpoints.as_str()),
             ("node", "node ls"),
             ("policy", "policy ls"),
             ("cluster", "cluster inspect"),
         ];
-        // The state of 0.9 has no services.
-        if self.printed.as_ref().unwrap().join("service.json").exists() {
+
+        // The state of 0.9 has no services, and that of 0.10 no endpoints.
+        let has = |list: &str| self.printed.as_ref().unwrap().join(format!("{list}.json")).exists();
+        let inspect_endpoints = has("endpoint").then(|| inspect("endpoint", "endpoint", "id"));
+        lists.extend(inspect_endpoints.as_deref().map(|command| ("endpoint", command)));
+        if has("service") {
             lists.push(("service", "service ls"));
         }
+
         // Peers, backends and paths follow the absent hosts' state, and a hidden host's control port is new at each
         // start.
         let ignored = [LIVE, &["Containers", "Peers", "backends", "path", "control"]].concat();

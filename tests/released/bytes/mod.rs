@@ -11,6 +11,7 @@ mod messages;
 mod secrets;
 
 use std::fmt::Debug;
+use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
 use data_encoding::HEXLOWER;
@@ -19,7 +20,7 @@ use serde::de::DeserializeOwned;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::tables::Id;
 
-use crate::lists;
+use crate::{RELEASED, is_recording, last_recorded, recorded};
 
 /// Whether bytes are decoded to a sample's value.
 type IsRead = Box<dyn Fn(&[u8]) -> bool>;
@@ -90,6 +91,26 @@ fn at(last: u8, port: u16) -> SocketAddr {
     SocketAddr::new(v4(last), port)
 }
 
+/// Returns the lines of all releases, each with the version that added it. A release that added none has no file.
+fn recorded_lines() -> Vec<(&'static str, String)> {
+    let mut lines = Vec::new();
+    for version in RELEASED {
+        let text = fs::read_to_string(recorded(version, "bytes")).unwrap_or_default();
+        lines.extend(text.lines().map(|line| (*version, line.to_owned())));
+    }
+    lines
+}
+
+/// Stores the samples that no earlier release has.
+fn record_new(samples: &[Sample]) {
+    let known = recorded_lines();
+    let new = samples.iter().map(Sample::line).filter(|line| known.iter().all(|(_, known)| known != line));
+    let text: String = new.map(|line| line + "\n").collect();
+    if !text.is_empty() {
+        fs::write(last_recorded("bytes"), text).unwrap();
+    }
+}
+
 #[test]
 fn recorded_bytes_are_read_and_written() {
     let mut samples = entries::samples();
@@ -97,9 +118,12 @@ fn recorded_bytes_are_read_and_written() {
     samples.extend(edge::samples());
     samples.extend(secrets::samples());
     samples.extend(flows::samples());
-    lists::record("bytes", &samples.iter().map(Sample::line).collect::<Vec<_>>());
+    if is_recording() {
+        record_new(&samples);
+    }
+
     let mut wrong = Vec::new();
-    for (version, line) in lists::recorded("bytes") {
+    for (version, line) in recorded_lines() {
         let (name, hex) = line.split_once(" = ").unwrap();
         match samples.iter().find(|sample| sample.name == name) {
             None => wrong.push(format!("{version}: {name} has no value here")),

@@ -247,7 +247,7 @@ fn metrics(page: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn routes_fields_and_metrics_of_released_versions_are_still_there() {
+fn routes_fields_and_metrics_of_the_last_release_are_still_there() {
     need!(root());
     let fabric = Fabric::new();
     let hosts =
@@ -267,7 +267,7 @@ fn routes_fields_and_metrics_of_released_versions_are_still_there() {
 
     // Some fields, such as the time of a round trip, come later than others.
     let other = hosts[1].ns.name();
-    let is_new = std::env::var_os(super::RECORD).is_some();
+    let is_new = crate::is_recording();
     holds_within(if is_new { CONVERGENCE_WAIT / 4 } else { CONVERGENCE_WAIT }, || {
         read(&hosts[0], other, &mut lines);
         series.extend(metrics(&hosts[0].metrics()));
@@ -289,7 +289,7 @@ fn routes_fields_and_metrics_of_released_versions_are_still_there() {
     let forgotten: Vec<_> = routes.iter().filter(|route| !called(route)).collect();
     assert!(forgotten.is_empty(), "call these routes here, too: {forgotten:#?}");
     for (list, today) in [("api", &lines), ("metrics", &series)] {
-        record(list, &today.iter().cloned().collect::<Vec<_>>());
+        record(list, today);
         let lost = lost(list, today);
         assert!(lost.is_empty(), "{list}: {lost:#?}");
     }

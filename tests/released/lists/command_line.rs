@@ -8,13 +8,13 @@ use vxmesh::cli::Cli;
 use super::{lost, record};
 
 #[test]
-fn command_lines_of_released_versions_still_work() {
+fn command_lines_of_the_last_release_still_work() {
     let mut lines = BTreeSet::new();
     describe(&mut Cli::command(), "vxmesh", &mut lines);
-    record("command-line", &lines.iter().cloned().collect::<Vec<_>>());
+    record("command-line", &lines);
     // Today's help may have other examples, but the old ones must be accepted.
-    let is_lost = |line: &String| match line.split_once(": $ ") {
-        Some((_, example)) => !is_accepted(example),
+    let is_lost = |line: &String| match line.strip_prefix("$ ") {
+        Some(example) => !is_accepted(example),
         None => true,
     };
     let lost: Vec<_> = lost("command-line", &lines).into_iter().filter(is_lost).collect();

@@ -1,4 +1,4 @@
-//! Keys of `vxmesh.toml`.
+//! Keys of `vxmesh.toml`. Users have stored these files, so a key of any release must stay.
 
 use std::path::Path;
 
@@ -64,7 +64,7 @@ fn load(dir: &Path, line: &str) -> Result<DaemonSettings, String> {
 }
 
 #[test]
-fn configurations_of_released_versions_are_read() {
+fn every_released_key_is_read() {
     let dir = tempfile::tempdir().unwrap();
     let all = KEYS.iter().map(|line| load(dir.path(), line).unwrap());
     let all = all.fold(DaemonSettings::default(), |all, key| all.over(key));
@@ -107,11 +107,9 @@ fn configurations_of_released_versions_are_read() {
     else {
         panic!("a key is missing above: {all:?}")
     };
-    record("configuration", &KEYS.iter().map(ToString::to_string).collect::<Vec<_>>());
-    let recorded = recorded("configuration");
-    assert!(!recorded.is_empty());
-    for (version, line) in recorded {
+    record("configuration", &KEYS.iter().map(ToString::to_string).collect());
+    for line in recorded("configuration") {
         let read = load(dir.path(), &line);
-        assert!(read.is_ok_and(|read| read != DaemonSettings::default()), "{version}: {line}");
+        assert!(read.is_ok_and(|read| read != DaemonSettings::default()), "{line}");
     }
 }
