@@ -38,8 +38,7 @@ groups:
           description: "Run `vxmesh ping {{ $labels.peer }}`. If the host is gone for good, remove it with `vxmesh node rm`."
 
       - alert: VxmeshHalfOfClusterUnreachable
-        # Hosts before version 0.4 have no vxmesh_peer_excused.
-        expr: 2 * vxmesh_nodes_up <= vxmesh_nodes - (sum without (peer) (vxmesh_peer_excused) or 0 * vxmesh_nodes)
+        expr: 2 * vxmesh_nodes_up <= vxmesh_nodes - sum without (peer) (vxmesh_peer_excused)
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -47,11 +46,7 @@ groups:
           description: "The cluster may be partitioned. Run `vxmesh node ls` and `vxmesh status` there."
 
       - alert: VxmeshServiceWithoutBackend
-        # Hosts before version 0.5 have no vxmesh_service_down.
-        expr: >-
-          count by (job, service) (
-            vxmesh_service_down == 1 or (vxmesh_service_backends > 0 and vxmesh_service_backends_ready == 0)
-          )
+        expr: count by (job, service) (vxmesh_service_down == 1)
         for: 1m
         labels: { severity: critical }
         annotations:
