@@ -29,7 +29,7 @@ fn the_guides_service_works_on_hosts_with_all_traits() {
         hosts.prepare(host, "boot");
     }
 
-    // The first host has run as root before, as with the package of 0.3. Its token must outlive the change.
+    // The first host has run as root before. Its token must outlive the change.
     hosts.prepare(0, "start_daemon --user root; vxmesh cluster token --quiet >token; stop_daemon");
     for host in [0, 1] {
         hosts.prepare(host, "start_daemon");

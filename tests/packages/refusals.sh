@@ -61,7 +61,7 @@ eventually names-problem "the vxmesh Docker context does not work: .* /run/vxmes
 rm /run/vxmesh/docker.sock
 eventually test -S /run/vxmesh/docker.sock
 
-# The unit of version 0.1 lacks a capability. Only root can use the socket then.
+# An administrator's unit may lack a capability. Only root can use the socket then.
 # The socket would outlive this daemon, with the group that it gives it.
 systemctl stop vxmesh
 make_dockers_socket

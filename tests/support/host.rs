@@ -26,7 +26,7 @@ pub fn binary() -> &'static str {
     &PATH
 }
 
-/// The user that daemons become in this test, as `tests/wrapper` has chosen. Versions before 0.4 ignore it.
+/// The user that daemons become in this test, as `tests/wrapper` has chosen.
 pub fn daemon_user() -> Option<String> {
     std::env::var("VXMESH_TEST_USER").ok().filter(|user| !user.is_empty())
 }

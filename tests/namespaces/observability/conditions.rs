@@ -107,7 +107,7 @@ fn resets_silence_old_addresses_and_crowds_are_shown_as_what_they_are() {
     socket2::SockRef::from(&listener.accept().unwrap().0).set_linger(Some(Duration::ZERO)).unwrap();
     client.read(&mut [0]).unwrap_err();
 
-    // More links than the server keeps, and together more than a host of version 0.2 reports.
+    // More links than the server keeps.
     let ports = 9000..9300;
     let _servers: Vec<_> = db.enter(|| ports.clone().map(|port| UdpSocket::bind(("::", port)).unwrap()).collect());
     for client in [&web, &other] {
