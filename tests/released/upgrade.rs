@@ -1,4 +1,4 @@
-//! One host after the other is upgraded from the last release and goes back to it, while connections are open and others begin.
+//! One host after the other is upgraded and goes back, while connections are open and others begin.
 
 use std::path::Path;
 
