@@ -248,7 +248,7 @@ impl EdgeSupervisor {
         if !ports.is_empty()
             && let Some(running) = &locked(&self.state).running
         {
-            running.vacate(ports.iter().copied());
+            udp_ports::vacate(&running.socket, ports.iter().copied());
         }
     }
 
@@ -288,19 +288,7 @@ impl EdgeSupervisor {
     /// The problem that the edge process is of another version, with what a restart of it would cost.
     pub(in crate::daemon) fn old_process(&self) -> Option<ActiveProblem> {
         let program = locked(&self.last_status).old.clone()?;
-
-        let mut harm = String::new();
-        if let Some(why) = self.shared.dataplane.why_no_udp_gso()
-            && !program.knows_udp_gso()
-        {
-            harm += &format!(", which may still use UDP_SEGMENT ({why})");
-        }
-        if let Some(ports) = program.unread_ports()
-            && self.shared.plan.load().has_policy()
-        {
-            harm += &format!(", so name-based rules do not allow any connection to {ports}");
-        }
-        Some(codes::edge_outdated(&program, harm, self.open_connections(), program.pid.unwrap_or_default()))
+        Some(codes::edge_outdated(&program.version, self.open_connections(), program.pid.unwrap_or_default()))
     }
 
     fn open_connections(&self) -> u64 {
@@ -458,7 +446,7 @@ impl EdgeSupervisor {
     fn make_edge_interface(&self) -> Result<OpenedTap, Error> {
         let netlink = Netlink::open()?;
         if let Some(link) = netlink.link(EDGE_TAP_NAME)? {
-            // Version 0.4 may have created the interface, with `noqueue`. It needs a FIFO for the reason given below.
+            // A handover keeps the interface, which may still have `noqueue`. It needs a FIFO: see below.
             netlink.set_fifo_qdisc(&link);
             return open_tap(EDGE_TAP_NAME, self.shared.options.offload);
         }

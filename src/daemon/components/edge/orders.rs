@@ -38,13 +38,13 @@ pub(super) fn flush(control: &Socket, vni: u32, addresses: Vec<IpAddr>) -> io::R
     if !order(control, &EdgeOrder::Flush { vni, addresses }, Some(&reply)) {
         return Err(ErrorKind::BrokenPipe.into());
     }
-    // With this copy closed, an edge process that does not know the order causes an end of file.
+    // With this copy closed, an edge process that exits causes an end of file.
     drop(reply);
 
     let mut answer = vec![0; message::MAX_EDGE_MESSAGE_LEN];
     answers.set_read_timeout(Some(EDGE_RESPONSE_TIMEOUT))?;
     let len = answers.read(&mut answer)?;
-    message::decode(&answer[..len]).next().ok_or_else(|| io::Error::other("it has exited, or is older than 0.7"))
+    message::decode(&answer[..len]).next().ok_or_else(|| io::Error::other("it has exited"))
 }
 
 /// Waits until the edge has read some orders. `false` if that takes too long.

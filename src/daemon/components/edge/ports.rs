@@ -134,7 +134,7 @@ impl RunningEdge {
         // Containers' egress may be using a new UDP port as its source port. Ask the edge to free such ports.
         // `self.open` below waits for that until the deadline.
         let new: Vec<ListenSocket> = wanted.keys().filter(|at| !self.bindings.contains_key(at)).copied().collect();
-        self.vacate(new.iter().filter(|binding| binding.udp).map(|binding| binding.at.port()));
+        udp_ports::vacate(&self.socket, new.iter().filter(|binding| binding.udp).map(|binding| binding.at.port()));
         let vacate_deadline = Instant::now() + udp_ports::VACATE_TIMEOUT;
 
         // Bind in batches, so that the daemon holds few sockets at a time. A round without a batch only closes ports
@@ -240,20 +240,9 @@ impl RunningEdge {
         wanted: &BTreeMap<ListenSocket, IngressTarget>,
         first_new: u32,
     ) -> UdpSourcePorts {
-        if !self.program.knows_udp_sources() {
-            return UdpSourcePorts::default();
-        }
-
         let handed_over = self.bindings.iter().filter(|(_, listener)| **listener < first_new);
         let handed_over = handed_over.filter_map(|(at, listener)| Some((*at, *wanted.get(at)?, *listener)));
         udp_ports::source_ports(&shared.options, port_states, handed_over)
-    }
-
-    /// As [`udp_ports::vacate`], if the process can do that.
-    pub(super) fn vacate(&self, ports: impl Iterator<Item = u16>) {
-        if self.program.knows_udp_sources() {
-            udp_ports::vacate(&self.socket, ports);
-        }
     }
 
     /// Keeps UDP ports open for a while, unless another service or container wants them. TCP connections outlive their

@@ -1,6 +1,5 @@
 //! Starts the edge process, connects to one that runs already, and replaces it after an upgrade.
 
-use std::fmt;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -29,38 +28,16 @@ use crate::host::storage::data_path;
 /// The binary that an edge process runs.
 #[derive(Clone, Debug)]
 pub(super) struct EdgeBinary {
-    /// `None` for version 0.1, which does not say it.
-    pub(super) version: Option<String>,
+    pub(super) version: String,
     pub(super) pid: Option<i32>,
     /// Whether the daemon runs the same binary.
     pub(super) is_own: bool,
 }
 
 impl EdgeBinary {
-    /// Whether the process knows [`EdgeOrder::RelayFrom`] and [`EdgeOrder::Vacate`], which came with the same release.
-    pub(super) fn knows_udp_sources(&self) -> bool {
-        self.knows_udp_gso()
-    }
-
-    /// The ports that rules by name cannot open, because the process lacks [`EdgeOrder::ConnectHttp`], or also
-    /// [`EdgeOrder::ConnectTls`].
-    pub(super) fn unread_ports(&self) -> Option<&'static str> {
-        let reads_http = self.version.as_deref().is_some_and(|version| Release::of(version) >= Release::of("0.4"));
-        if reads_http {
-            return None;
-        }
-        Some(if self.knows_udp_gso() { "port 80" } else { "port 443 or 80" })
-    }
-
-    /// Whether the process knows [`EdgeOrder::UdpGso`].
-    pub(super) fn knows_udp_gso(&self) -> bool {
-        self.version.as_deref().is_some_and(|version| Release::of(version) >= Release::of("0.3"))
-    }
-}
-
-impl fmt::Display for EdgeBinary {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.version.as_deref().unwrap_or("0.1"))
+    /// Whether the process knows all orders of this daemon. An older one would skip a rule by name, for example.
+    fn is_supported(&self) -> bool {
+        Release::of(&self.version) >= Release::OLDEST_SUPPORTED
     }
 }
 
@@ -74,7 +51,7 @@ pub(super) struct EdgeProcess {
 }
 
 /// Connects to the edge process behind the socket at `path`, or starts one. After an upgrade, a new
-/// process replaces the old one, unless connections would end.
+/// process takes over from the old one.
 pub(super) fn open(path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
     let process = match connect(path).map(EdgeProcess::greet) {
         // Rootless Podman has made a new user namespace, from which the daemon cannot enter the process's network.
@@ -108,27 +85,33 @@ impl EdgeProcess {
     /// Reads the greeting, and the report of all listeners and flows.
     fn greet(control: Socket) -> Result<EdgeProcess, Error> {
         let (namespace, program) = read_hello(&control)?;
-        let mut before = read_known(&control)?;
-        // The switch must know which orders the process takes.
-        before.splice(..0, program.version.clone().map(|version| EdgeReport::Program { version }));
+        let before = read_known(&control)?;
         Ok(EdgeProcess { socket: control, namespace, before, program })
     }
 
-    /// Tells the process whether it may use UDP_SEGMENT. An earlier version is left as it is.
+    /// Tells the process whether it may use UDP_SEGMENT. This must be the first order.
     pub(super) fn set_udp_gso(&self, enabled: bool) -> Result<(), Error> {
-        if self.program.knows_udp_gso() && !order(&self.socket, &EdgeOrder::UdpGso { enabled }, None) {
+        if !order(&self.socket, &EdgeOrder::UdpGso { enabled }, None) {
             return Err(Error::Failed("cannot send a command to the edge process".to_owned()));
         }
         Ok(())
     }
 
-    /// Replaces a process of another version, or with fewer files. Returns the old process if it cannot hand over its
-    /// connections.
+    /// Replaces a process of another binary, or with fewer files. If the handover fails, the old process stays for the
+    /// sake of its connections, unless it is too old for this daemon.
     fn renewed(self, path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
         let stays = self.program.is_own && !self.has_fewer_files();
         let process = if stays { self } else { self.handed_over(path, log)? };
-        if process.program.is_own || process.has_flows() {
+        if process.program.is_own {
             return Ok(process);
+        }
+
+        if process.has_flows() {
+            if process.program.is_supported() {
+                return Ok(process);
+            }
+            let version = &process.program.version;
+            tracing::warn!("closing all external connections: the edge process (version {version}) is too old to keep");
         }
         process.stop();
         start(path, log)
@@ -145,7 +128,7 @@ impl EdgeProcess {
     }
 
     fn stop(self) {
-        tracing::info!("replacing the edge process (version {}) with a new one", self.program);
+        tracing::info!("replacing the edge process (version {}) with a new one", self.program.version);
         // Published ports must be free before the connection to the process closes.
         for report in &self.before {
             if let EdgeReport::Listening { listener, .. } = report {
@@ -158,11 +141,6 @@ impl EdgeProcess {
 
     /// Lets a new process take over everything. Returns the old process if that fails.
     fn handed_over(self, path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
-        // Version 0.1 cannot hand its connections over.
-        if self.program.version.is_none() {
-            return Ok(self);
-        }
-
         let pair = Socket::pair(Domain::UNIX, Type::SEQPACKET, None);
         let (given, taken) = pair.map_err(failed("cannot create a socket pair for the handover"))?;
         let pid = spawn(path, log, Some(taken.into()))?;
@@ -174,7 +152,10 @@ impl EdgeProcess {
 
         let process = EdgeProcess::greet(connect_with_retry(path, pid)?)?;
         if process.program.pid != Some(pid.as_raw()) {
-            tracing::warn!("keeping the edge process (version {}) for now", process.program);
+            tracing::warn!(
+                "the edge process (version {}) has not handed its connections over",
+                process.program.version
+            );
         }
         Ok(process)
     }
@@ -236,16 +217,17 @@ fn read_hello(control: &Socket) -> Result<(Namespace, EdgeBinary), Error> {
     let (Some(EdgeReport::Hello), Some(fd)) = (reports.next(), descriptors.pop()) else {
         return Err(Error::Failed("the edge process's first message is not a vxmesh greeting".to_owned()));
     };
-    // An edge of version 0.1 does not send its version.
     let version = reports.find_map(|report| match report {
         EdgeReport::Program { version } => Some(version),
         _ => None,
     });
+    // Only the first release does not tell its version.
+    let version = version.unwrap_or_else(|| "0.1".to_owned());
 
     // Does the edge run the daemon's own binary? Compare the executables, since two builds of one version can differ.
     // That fails without CAP_SYS_PTRACE, and then the versions are compared instead.
     let is_same_binary = pid.and_then(|pid| edge_process::runs_own_binary(pid).ok());
-    let is_own = is_same_binary.unwrap_or(version.as_deref() == Some(env!("CARGO_PKG_VERSION")));
+    let is_own = is_same_binary.unwrap_or(version == env!("CARGO_PKG_VERSION"));
 
     let namespace = Namespace::open(Path::new(&format!("/proc/self/fd/{}", fd.as_raw_fd())))?;
     Ok((namespace, EdgeBinary { version, pid, is_own }))

@@ -190,7 +190,6 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("node_namesakes", "other", "Host-B"),
     ("edge_missing", "why", "cannot set up the connection to the edge process: Too many open files (os error 24)"),
     ("edge_hangs", "command", "\"kill -9 4711\""),
-    ("edge_outdated", "harm", ""),
     ("egress_closed", "why", "Too many open files (os error 24)"),
     ("edge_tcp_quota", "limit", "65536"),
     ("edge_udp_quota", "limit", "16384"),

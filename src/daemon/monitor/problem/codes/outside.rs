@@ -19,8 +19,8 @@ problems! {
         Host edge_behind() unless edge_stopped | edge_hangs => "new egress connections are being dropped"
             Because "the edge process cannot keep up"
             Do "check whether vxmesh-edge is CPU-starved, and find the source with `vxmesh top`";
-        Host edge_outdated(version, harm, count, pid), quiet =>
-            "the edge process is still running vxmesh {version}{harm}"
+        Host edge_outdated(version, count, pid), quiet =>
+            "the edge process is still running vxmesh {version}"
             Why "it will be replaced once its {count} external connections have closed"
             Do "run \"kill {pid}\" to close the connections and replace the process now";
         Host egress_closed(why) => "containers temporarily cannot reach external hosts"
