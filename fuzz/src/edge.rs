@@ -191,7 +191,7 @@ fn check_order(exit: &Egress, order: &EdgeOrder) {
         EdgeOrder::Connect { to, .. } | EdgeOrder::ConnectPrivileged { to, .. } => (*to, protocol::TCP),
         EdgeOrder::ConnectTls { to, .. } | EdgeOrder::ConnectHttp { to, .. } => (*to, protocol::TCP),
         EdgeOrder::Relay { to, .. } | EdgeOrder::RelayFrom { to, .. } => (*to, protocol::UDP),
-        EdgeOrder::Ping { to, .. } | EdgeOrder::Echo { to, .. } => (SocketAddr::new(*to, 0), protocol::ICMP),
+        EdgeOrder::Echo { to, .. } => (SocketAddr::new(*to, 0), protocol::ICMP),
         _ => return,
     };
     assert!(exit.rules.allow(to) || exit.binding(to, protocol).is_some(), "{to}");

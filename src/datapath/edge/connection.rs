@@ -286,8 +286,6 @@ impl ProxyConnection {
         let connection = Box::new(handover::HandoverConnection { flow, origin, stage, age, inner, ways: directions });
         let item = match self.gate.as_ref().map(|gate| gate.inspector.clone()) {
             None => HandoverItem::Connection(connection),
-            // After a downgrade, version 0.3 can take this.
-            Some(inspector) if inspector == NameInspector::tls() => HandoverItem::HeldConnection(connection),
             Some(inspector) => {
                 let allowance = self.directions[0].allowance.unwrap_or(0);
                 HandoverItem::InspectedConnection { connection, inspector, allowance }
@@ -341,8 +339,6 @@ impl ProxyConnection {
 
 /// Takes a socket of the old process.
 fn import_socket(socket: OwnedFd) -> RelaySocket {
-    // Version 0.1 has not set this. The call fails only for a socket that is closed already.
-    let _ = reset_at_close(&socket, true);
     // epoll reports a socket's present readiness when it is registered.
     RelaySocket::new(socket, false)
 }

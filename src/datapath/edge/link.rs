@@ -14,7 +14,6 @@ use rustix::net::{
     AddressFamily, SendFlags, SocketAddrUnix, SocketType, accept_with, bind, connect, listen, socket_with,
 };
 
-use super::failure::report_before_0_3;
 use super::socket::EDGE_SOCKET_FLAGS;
 use crate::core::edge::message::{EdgeOrder, EdgeReport, MAX_EDGE_MESSAGE_LEN, decode, encode};
 use crate::sys::fd_passing;
@@ -29,8 +28,6 @@ pub(super) struct DaemonLink {
     pub(super) listener: OwnedFd,
     pub(super) daemon: Option<OwnedFd>,
     pub(super) namespace: File,
-    /// Whether the daemon has not shown yet that it is of version 0.3 or later.
-    pub(super) is_before_0_3: bool,
     /// The message to which the next report is appended.
     message: Vec<u8>,
     /// Whether a report in it cannot wait for others.
@@ -64,7 +61,6 @@ impl DaemonLink {
             listener,
             daemon: None,
             namespace,
-            is_before_0_3: true,
             message: Vec::new(),
             urgent: false,
             unsent: VecDeque::new(),
@@ -88,7 +84,6 @@ impl DaemonLink {
     /// Closes the daemon's connection, and discards the queued reports.
     pub(super) fn hang_up(&mut self) {
         self.daemon = None;
-        self.is_before_0_3 = true;
         self.message.clear();
         self.unsent.clear();
     }
@@ -101,25 +96,11 @@ impl DaemonLink {
         // Nobody waits for the end of a flow. Deferring it saves the daemon one wake-up for each connection.
         self.urgent |= !matches!(report, EdgeReport::Ended { .. });
         let before = self.message.len();
-        let earlier = if self.is_before_0_3 { report_before_0_3(report) } else { None };
-        encode(earlier.as_ref().unwrap_or(report), &mut self.message);
+        encode(report, &mut self.message);
         if self.message.len() > MAX_EDGE_MESSAGE_LEN {
             let last = self.message.split_off(before);
             self.unsent.push_back(std::mem::replace(&mut self.message, last));
         }
-    }
-
-    /// As [`DaemonLink::report`], for a report that version 0.1 does not have: the report is alone in its
-    /// message.
-    pub(super) fn report_alone(&mut self, report: &EdgeReport) {
-        if self.daemon.is_none() {
-            return;
-        }
-        let before = std::mem::take(&mut self.message);
-        let mut message = Vec::new();
-        encode(report, &mut message);
-        let messages = [before, message].into_iter();
-        self.unsent.extend(messages.filter(|message| !message.is_empty()));
     }
 
     /// Makes the collected reports leave at the end of this turn.

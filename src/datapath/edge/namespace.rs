@@ -44,7 +44,7 @@ impl InnerSockets {
     /// Starts the thread that supplies sockets. It inherits the caller's namespace.
     fn new(address: IpAddr, sockets: InnerSocketPair, user: EdgeUser) -> io::Result<InnerSockets> {
         let [listener, datagrams] = sockets;
-        // The sockets may come from an earlier version, with other options.
+        // The sockets may come from a handover, with other options.
         socket::prepare_tcp(&listener)?;
         receive_marks(&datagrams, address.is_ipv6())?;
         let drops = DropMeter::new(&datagrams);

@@ -9,7 +9,7 @@ use super::state::EdgeState;
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::inspector::NameInspector;
 use crate::core::edge::message::{
-    ContainerSocket, EchoMessage, EdgeOrder, EdgeReport, EdgeShortage, EgressFailure, IngressMapping, encode,
+    ContainerSocket, EdgeOrder, EdgeReport, EdgeShortage, EgressFailure, IngressMapping, encode,
 };
 
 impl EdgeState {
@@ -27,7 +27,7 @@ impl EdgeState {
             return shared.link.hang_up();
         }
         let flows = self.datagrams.flows.quotas.most().try_into().unwrap_or(u32::MAX);
-        shared.link.report_alone(&EdgeReport::Room { flows });
+        shared.link.report(&EdgeReport::Room { flows });
         self.listeners.report_known(shared);
         self.datagrams.report_known(shared);
         self.tcp.report_known(shared);
@@ -50,8 +50,6 @@ impl EdgeState {
 
     /// Carries out one order of the daemon in the edge process. `socket` is the descriptor that came with the order's
     /// message, if any.
-    ///
-    /// The edge process outlives the daemon, so it also accepts the orders of older versions.
     fn execute(&mut self, order: EdgeOrder, socket: &mut Option<OwnedFd>) {
         let shared = &mut self.shared;
         match order {
@@ -68,9 +66,7 @@ impl EdgeState {
                 self.connect_tcp(flow, from, to);
                 self.tcp.hold(flow, NameInspector::http());
             }
-            // The daemon allows the name. `ReleaseName` applies only if the connection still waits with that very name.
-            EdgeOrder::Release { flow } => self.tcp.release(flow, |_| true, shared),
-            EdgeOrder::ReleaseName { flow, name } => self.tcp.release(flow, |asked| *asked == name, shared),
+            EdgeOrder::ReleaseName { flow, name } => self.tcp.release(flow, name.as_deref(), shared),
 
             // New egress UDP flows.
             EdgeOrder::Relay { flow, from, to } => self.relay_udp(flow, from, to),
@@ -80,12 +76,7 @@ impl EdgeState {
             // These ports of the host are about to be published, so egress flows must give them up.
             EdgeOrder::Vacate { ports } => self.datagrams.vacate(&ports, shared),
 
-            // ICMP. `Ping` is the echo request of versions 0.1 and 0.2, and `Echo` that of later ones.
-            EdgeOrder::Ping { flow, to, ttl, sequence, payload } => {
-                let request = EchoMessage { ttl, traffic_class: 0, sequence, payload };
-                let dont_fragment = false;
-                self.pings.send_request(flow, to, dont_fragment, &request, shared);
-            }
+            // ICMP.
             EdgeOrder::Echo { flow, to, dont_fragment, request } => {
                 self.pings.send_request(flow, to, dont_fragment, &request, shared);
             }
@@ -115,12 +106,9 @@ impl EdgeState {
             EdgeOrder::Stop => self.stopped = true,
             // The socket leads to a new edge process, to which the event loop then hands everything over.
             EdgeOrder::HandOver => self.next = socket.take(),
-            EdgeOrder::UdpGso { enabled } => {
-                self.datagrams.udp_gso = enabled;
-                // This order also reveals the daemon's version: only 0.3 and later send it, as their first order. From
-                // now on, reports need not be converted to the older format.
-                shared.link.is_before_0_3 = false;
-            }
+            EdgeOrder::UdpGso { enabled } => self.datagrams.udp_gso = enabled,
+
+            EdgeOrder::Ping { .. } | EdgeOrder::Release { .. } => {}
         }
     }
 

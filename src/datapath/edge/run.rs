@@ -182,7 +182,7 @@ impl EdgeState {
         self.report_port_room();
         self.report_udp_drops();
         for shortage in self.shared.shortages.take() {
-            self.shared.link.report_alone(&EdgeReport::Shortage(shortage));
+            self.shared.link.report(&EdgeReport::Shortage(shortage));
         }
         for inside in &self.inside {
             self.tcp.accept_inner(&inside.listener, &mut self.shared);
@@ -195,7 +195,7 @@ impl EdgeState {
             inside.drops.sample(&inside.datagrams, &mut self.shared.shortages);
         }
         if let Some(report) = self.shared.shortages.take_drops() {
-            self.shared.link.report_alone(&report);
+            self.shared.link.report(&report);
         }
     }
 
@@ -205,11 +205,11 @@ impl EdgeState {
         for (quotas, udp) in [(quotas, false), (&mut self.datagrams.flows.quotas, true)] {
             let max = quotas.most().try_into().unwrap_or(u32::MAX);
             for by in quotas.top_users() {
-                link.report_alone(&EdgeReport::Full(EdgeQuotaReached { by, most: max, udp }));
+                link.report(&EdgeReport::Full(EdgeQuotaReached { by, most: max, udp }));
             }
         }
         if let Some(full) = self.datagrams.ports.limit_reached.take() {
-            link.report_alone(&EdgeReport::Full(full));
+            link.report(&EdgeReport::Full(full));
         }
     }
 

@@ -56,7 +56,7 @@ impl EdgeState {
     pub(super) fn report_port_room(&mut self) {
         let room = self.descriptors.port_room(self.port_sockets(), self.shared.quotas.total());
         if self.descriptors.reported.replace(room) != Some(room) {
-            self.shared.link.report_alone(&EdgeReport::PortRoom(room));
+            self.shared.link.report(&EdgeReport::PortRoom(room));
         }
     }
 }

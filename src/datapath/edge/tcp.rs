@@ -139,14 +139,9 @@ impl TcpProxy {
     }
 
     /// Relays a connection that waits with a server name which the daemon has allowed.
-    pub(super) fn release(
-        &mut self,
-        flow: EdgeFlowId,
-        is_allowed: impl Fn(&Option<String>) -> bool,
-        shared: &mut EdgeContext,
-    ) {
+    pub(super) fn release(&mut self, flow: EdgeFlowId, allowed_name: Option<&str>, shared: &mut EdgeContext) {
         if let Some(connection) = self.connections.get_mut(&flow)
-            && connection.asked().is_some_and(is_allowed)
+            && connection.asked().is_some_and(|asked| asked.as_deref() == allowed_name)
         {
             let outcome = connection.release(&mut self.tools);
             self.apply_outcome(flow, outcome, shared);
@@ -353,8 +348,6 @@ impl TcpProxy {
                 self.remove(flow, false, shared);
                 shared.link.report(&EdgeReport::Failed { flow, failure: of_errno(error) });
             }
-            // After a downgrade, the daemon could not read this report, nor the rest of its message.
-            ProxyOutcome::Asks(_) if shared.link.is_before_0_3 => {}
             ProxyOutcome::Asks(name) => shared.link.report(&EdgeReport::ServerName { flow, name }),
             ProxyOutcome::Over => {
                 self.remove(flow, false, shared);
@@ -493,6 +486,6 @@ impl TcpProxy {
 /// Tells the daemon whether the peers of these flows answer.
 fn report_liveness(flows: &[EdgeFlowId], answers: bool, shared: &mut EdgeContext) {
     for flows in flows.chunks(FLOWS_PER_REPORT) {
-        shared.link.report_alone(&EdgeReport::PeerLiveness { flows: flows.to_vec(), answers });
+        shared.link.report(&EdgeReport::PeerLiveness { flows: flows.to_vec(), answers });
     }
 }

@@ -73,7 +73,7 @@ impl UdpProxy {
         keep_port: bool,
         shared: &mut EdgeContext,
     ) -> Option<u32> {
-        // Several must go if the host's range has shrunk, or a process of 0.7 has handed over too many.
+        // Several must go if the host's range has shrunk, or a handover has brought too many.
         while !self.ports.has_free_port() {
             let Some(victim) = self.ports.victim_for_port(from.at.ip(), shared.now) else {
                 shared.shortages.record(EdgeShortage::Ports);

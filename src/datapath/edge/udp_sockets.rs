@@ -73,7 +73,7 @@ pub(super) struct OuterUdpSocket {
 }
 
 impl OuterUdpSocket {
-    /// Sets the options, which a socket of an earlier version may lack too.
+    /// Sets the options, also for a socket from a handover, which may have others.
     fn new(socket: OwnedFd, owner: UdpSocketOwner, v6: bool, activity: UdpActivity) -> Option<OuterUdpSocket> {
         let Some(at) = address(&socket) else {
             tracing::warn!("the socket of {owner:?} is not an IP socket");
@@ -351,7 +351,7 @@ impl OuterUdpSockets {
     /// Gives all sockets to the new process.
     pub(super) fn give(&self, handover: &HandoverSocket) -> io::Result<()> {
         self.ports.iter().try_for_each(|(number, port)| {
-            // The new process assumes the kernel's default, and version 0.2 never changes it.
+            // The new process assumes the kernel's default.
             port.set_fragmentation(Fragmentation::AsNeeded);
             let item = HandoverItem::Port { port: *number, owner: port.owner, v6: port.v6 };
             handover.send_item(&item, &[port.socket.as_fd()])

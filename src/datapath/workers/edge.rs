@@ -16,7 +16,7 @@ use crate::sys::fd_passing;
 /// Bytes of orders that may wait while the edge process is busy. More orders are lost.
 const MAX_EDGE_BACKLOG_BYTES: usize = 1 << 20;
 
-/// The latest [`EdgeReport::PortRoom`], which the daemon reads. Edge processes of 0.1 and 0.2 send none.
+/// The latest [`EdgeReport::PortRoom`], which the daemon reads.
 #[derive(Clone, Debug, Default)]
 pub struct ReportedPortRoom(Arc<ArcSwapOption<EdgePortRoom>>);
 

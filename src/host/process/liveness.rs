@@ -2,8 +2,7 @@
 //! kernel, or in an endless loop.
 //!
 //! The probe is a message without effect that carries the write end of a pipe. The process closes a descriptor that it
-//! has no use for, and the read end then reports POLLHUP. That needs no reply, so it also works with an edge process of
-//! 0.1 or 0.2 that has outlived an upgrade.
+//! has no use for, and the read end then reports POLLHUP.
 
 use std::io::{self, PipeReader};
 use std::os::fd::{AsFd, BorrowedFd};

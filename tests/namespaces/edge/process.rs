@@ -14,7 +14,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::{RecvFlags, recv};
 use socket2::{Domain, SockRef, Socket, Type};
 use vxmesh_datapath::core::edge::message::{
-    EdgeFlowOrigin, EdgeOrder, EdgeQuotaReached, EdgeReport, EgressFailure, IngressMapping,
+    EchoMessage, EdgeFlowOrigin, EdgeOrder, EdgeQuotaReached, EdgeReport, EgressFailure, IngressMapping,
 };
 use vxmesh_datapath::core::edge::{
     EDGE_FLOW_PORT, EDGE_INGRESS_SOURCE_PORT, EDGE_V4, EDGE_V6, EdgeFlowId, FIRST_INGRESS_FLOW,
@@ -705,14 +705,20 @@ fn echo_requests_are_answered() {
     for family in 0..2 {
         let flow = EdgeFlowId(family as u32);
         let [near, to] = [OUTSIDE[family], FAR[family]].map(|ip| ip.parse::<IpAddr>().unwrap());
-        let payload = b"payload".to_vec();
+        let message = |ttl, sequence| EchoMessage { ttl, traffic_class: 0, sequence, payload: b"payload".to_vec() };
+        let echo = |request| EdgeOrder::Echo { flow, to, dont_fragment: false, request };
         for sequence in [1, 2] {
-            let payload = payload.clone();
-            lab.daemon.order(&EdgeOrder::Ping { flow, to, ttl: 64, sequence, payload: payload.clone() });
-            lab.daemon.expect(&EdgeReport::Echoed { flow, sequence, payload });
+            lab.daemon.order(&echo(message(64, sequence)));
+            let report = lab.daemon.next_report();
+            let EdgeReport::EchoReply { flow: answered, reply } = report else { panic!("{report:?}") };
+            assert_eq!((answered, &reply), (flow, &message(reply.ttl, sequence)));
         }
-        lab.daemon.order(&EdgeOrder::Ping { flow, to, ttl: 1, sequence: 3, payload });
-        lab.daemon.expect(&EdgeReport::Error { flow, from: near, failure: EgressFailure::HopLimit });
+
+        lab.daemon.order(&echo(message(1, 3)));
+        let report = lab.daemon.next_report();
+        let EdgeReport::IcmpError { flow: failed, error } = report else { panic!("{report:?}") };
+        let time_exceeded = [11, 3][family];
+        assert_eq!((failed, error.from, error.kind), (flow, near, time_exceeded));
     }
 }
 

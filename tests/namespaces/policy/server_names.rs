@@ -126,7 +126,6 @@ fn servers_are_called_first_and_may_speak_first_on_other_ports() {
 fn held_connections_stay_held_over_a_handover() {
     need!(root());
     let mut lab = EdgeLab::new();
-    lab.daemon.order(&EdgeOrder::UdpGso { enabled: true });
     let (server, first) = (lab.server(0), hello("a.test"));
     let [reading, asked, refused] = [1, 2, 3].map(EdgeFlowId);
     let pairs = [(reading, 20), (asked, first.len()), (refused, first.len())].map(|(flow, sent)| {
@@ -143,11 +142,10 @@ fn held_connections_stay_held_over_a_handover() {
     lab.daemon.until(|report| *report == report_of(refused));
 
     lab.renew();
-    lab.daemon.order(&EdgeOrder::UdpGso { enabled: true });
     (&pairs[0].0).write_all(&first[20..]).unwrap();
     for (flow, (client, accepted)) in [reading, asked].into_iter().zip(&pairs) {
         lab.daemon.until(|report| *report == report_of(flow));
-        lab.daemon.order(&EdgeOrder::Release { flow });
+        lab.daemon.order(&EdgeOrder::ReleaseName { flow, name: Some("a.test".to_owned()) });
         expect(accepted, &first);
         pass(accepted, client, b"the answer");
     }
@@ -238,7 +236,6 @@ fn requests_are_followed_over_a_handover_and_a_verdict_counts_for_its_own_name()
     let asks =
         |name: &'static str| move |report: &_| *report == EdgeReport::ServerName { flow, name: Some(name.into()) };
     let release = EdgeOrder::ReleaseName { flow, name: Some("a.test".to_owned()) };
-    lab.daemon.order(&EdgeOrder::UdpGso { enabled: true });
     lab.daemon.order(&EdgeOrder::ConnectHttp { flow, from: container(flow), to: server.local_addr().unwrap() });
     lab.daemon.until(|report| *report == EdgeReport::Connected { flow });
     let pair = (lab.arrive(flow, false), server.accept().unwrap().0);
@@ -249,7 +246,6 @@ fn requests_are_followed_over_a_handover_and_a_verdict_counts_for_its_own_name()
     expect(&pair.1, &post("a.test", 4));
 
     lab.renew();
-    lab.daemon.order(&EdgeOrder::UdpGso { enabled: true });
     (&pair.0).write_all(&[b"body", &get("evil.test")[..]].concat()).unwrap();
     expect(&pair.1, b"body");
     lab.daemon.until(asks("evil.test"));

@@ -17,7 +17,7 @@ use crate::core::plan::{IngressTarget, OtherFamilyLimits};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
-/// The limit of egress flows until the edge process reports its capacity. Version 0.1 never does.
+/// The limit of egress flows until the edge process reports its capacity.
 const DEFAULT_MAX_EGRESS_FLOWS: usize = 8192;
 
 /// Source ports that are tried for a client whose own is taken.

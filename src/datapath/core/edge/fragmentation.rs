@@ -1,7 +1,7 @@
 //! Carries a container's DF bit to the edge process.
 //!
 //! A UDP socket does not tell whether a datagram had DF, so the switch says it by the source port in the edge's
-//! namespace. Versions 0.1 and 0.2 write [`EDGE_FLOW_PORT`] there, and ignore the port when they read.
+//! namespace.
 
 use super::EDGE_FLOW_PORT;
 

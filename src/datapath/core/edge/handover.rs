@@ -55,10 +55,10 @@ pub enum HandoverItem {
     Connection(Box<HandoverConnection>),
     /// The last item.
     End,
-    /// As [`HandoverItem::Connection`], for one that waits for
-    /// [`EdgeOrder::Release`](super::message::EdgeOrder::Release). From version 0.3 on.
+    /// As [`HandoverItem::InspectedConnection`], for TLS of which nothing has been inspected. Only read: an edge process
+    /// of 0.10 writes it.
     HeldConnection(Box<HandoverConnection>),
-    /// As [`HandoverItem::Connection`], for one whose further bytes may have a server name. From version 0.4 on.
+    /// As [`HandoverItem::Connection`], for one whose further bytes may have a server name.
     InspectedConnection {
         connection: Box<HandoverConnection>,
         inspector: NameInspector,

@@ -4,10 +4,8 @@
 //! one behind the other. After an upgrade a new daemon talks to the edge of the old one, so
 //! variants are only ever appended, and none is changed.
 //!
-//! A reader cannot read what follows an unknown variant in the same message. A variant that version
-//! 0.1 does not have is therefore alone in its message. The exception is [`EdgeReport::Program`], which
-//! follows [`EdgeReport::Hello`]: a daemon of 0.1 reads only the first report there. The ICMP variants of 0.3
-//! are not alone either: each side sends them only if the other is of 0.3 or later.
+//! A reader cannot read what follows an unknown variant in the same message. A variant that the oldest supported
+//! release does not have must therefore be alone in its message.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -46,19 +44,9 @@ pub enum EdgeOrder {
         /// The host outside.
         to: SocketAddr,
     },
-    /// [`EdgeOrder::Echo`] of versions 0.1 and 0.2.
-    Ping {
-        /// Chosen by the daemon.
-        flow: EdgeFlowId,
-        /// The host outside.
-        to: IpAddr,
-        /// The hop limit that the request leaves with.
-        ttl: u8,
-        /// The ICMP sequence number.
-        sequence: u16,
-        /// The bytes after the ICMP header.
-        payload: Vec<u8>,
-    },
+    /// Ignored. A daemon of 0.10 may send it in place of [`EdgeOrder::Echo`] in the moment after it has connected, so
+    /// the orders behind it must stay readable.
+    Ping { flow: EdgeFlowId, to: IpAddr, ttl: u8, sequence: u16, payload: Vec<u8> },
     /// End a flow in any phase.
     End {
         /// An id that either side has allocated.
@@ -94,19 +82,19 @@ pub enum EdgeOrder {
     /// fails, the edge continues.
     HandOver,
     /// Whether the edge may send datagrams with UDP_SEGMENT. Each daemon says this first, since the edge may have had
-    /// another daemon before. Versions 0.1 and 0.2 do not know this order.
+    /// another daemon before. Until then, an edge of 0.10 reports neither server names nor [`EdgeReport::EchoReply`].
     UdpGso {
         /// `false` with `--udp-gso off`, and on kernels that lack it or corrupt the datagrams.
         enabled: bool,
     },
     /// Find out whether the peer of a TCP connection is alive, because the container has sent a keepalive. If it is,
-    /// [`EdgeReport::PeerLiveness`] says so. Only for an edge of version 0.3 or later, so it need not be alone.
+    /// [`EdgeReport::PeerLiveness`] says so.
     ProbePeer {
         /// An id that either side has allocated.
         flow: EdgeFlowId,
     },
     /// As [`EdgeOrder::Connect`], from a source port below 1024. The bound socket comes with this message (SCM_RIGHTS),
-    /// unless no such port is free. From version 0.3 on.
+    /// unless no such port is free.
     ConnectPrivileged {
         /// Chosen by the daemon.
         flow: EdgeFlowId,
@@ -116,7 +104,7 @@ pub enum EdgeOrder {
         to: SocketAddr,
     },
     /// A part of the list of the host's addresses. The edge ends the flows of addresses that only the previous list
-    /// had. From version 0.3 on.
+    /// had.
     HostAddresses {
         /// Those of interfaces that are up.
         addresses: Vec<IpAddr>,
@@ -125,8 +113,7 @@ pub enum EdgeOrder {
         /// Whether the list ends with this part.
         last: bool,
     },
-    /// As [`EdgeOrder::Relay`], with a choice of the host's port. Replaces a flow with the same id. Only sent to an
-    /// edge of version 0.3 or later, so it may share its message.
+    /// As [`EdgeOrder::Relay`], with a choice of the host's port. Replaces a flow with the same id.
     RelayFrom {
         /// Chosen by the daemon.
         flow: EdgeFlowId,
@@ -141,7 +128,6 @@ pub enum EdgeOrder {
         keep_port: bool,
     },
     /// End the UDP flows of containers that leave from these ports of the host, which are about to be published.
-    /// Versions 0.1 and 0.2 do not know this order.
     Vacate {
         /// In ascending order.
         ports: Vec<u16>,
@@ -164,8 +150,8 @@ pub enum EdgeOrder {
         /// The beginning of the refused datagram's payload.
         quote: Vec<u8>,
     },
-    /// As [`EdgeOrder::Connect`], but no byte is relayed before [`EdgeOrder::Release`]. The edge reports
-    /// [`EdgeReport::ServerName`]. Only sent to an edge of version 0.3 or later, so it may share its message.
+    /// As [`EdgeOrder::Connect`], but no byte is relayed before [`EdgeOrder::ReleaseName`]. The edge reports
+    /// [`EdgeReport::ServerName`].
     ConnectTls {
         /// Chosen by the daemon.
         flow: EdgeFlowId,
@@ -174,14 +160,10 @@ pub enum EdgeOrder {
         /// The server outside.
         to: SocketAddr,
     },
-    /// The rules allow the server name that the edge has reported: relay the connection. A refusal is
-    /// [`EdgeOrder::End`].
-    Release {
-        /// Of [`EdgeOrder::ConnectTls`].
-        flow: EdgeFlowId,
-    },
+    /// Ignored. It only keeps the numbers of the later variants.
+    Release { flow: EdgeFlowId },
     /// As [`EdgeOrder::ConnectTls`], for plain HTTP. The edge also reports each later request whose host is another
-    /// one. Only sent to an edge of version 0.4 or later.
+    /// one.
     ConnectHttp {
         /// Chosen by the daemon.
         flow: EdgeFlowId,
@@ -190,8 +172,8 @@ pub enum EdgeOrder {
         /// The server outside.
         to: SocketAddr,
     },
-    /// As [`EdgeOrder::Release`], unless the connection waits with another name by now: a repeated report gets a
-    /// second answer. Only sent to an edge of version 0.4 or later.
+    /// The rules allow the server name that the edge has reported: relay the connection, unless it waits with another
+    /// name by now. A repeated report gets a second answer. A refusal is [`EdgeOrder::End`].
     ReleaseName {
         /// As in [`EdgeReport::ServerName`].
         flow: EdgeFlowId,
@@ -202,7 +184,6 @@ pub enum EdgeOrder {
     /// has been passed on are no longer reset when they end, since their peers may not have read everything yet.
     ///
     /// The answer is one message with a `Vec<EdgeBacklog>`, on the socket that comes with this message (SCM_RIGHTS).
-    /// An edge before version 0.7 closes that socket without an answer.
     Flush {
         /// The VNI of the container's network.
         vni: u32,
@@ -298,7 +279,7 @@ pub enum EdgeReport {
         /// The host's address to which the client has connected.
         called: IpAddr,
     },
-    /// The host has refused to send a datagram or an echo request. Before version 0.3, also [`EdgeReport::IcmpError`].
+    /// The host has refused to send a datagram or an echo request.
     Error {
         /// The flow.
         flow: EdgeFlowId,
@@ -307,15 +288,9 @@ pub enum EdgeReport {
         /// The meaning of the error.
         failure: EgressFailure,
     },
-    /// [`EdgeReport::EchoReply`] of versions 0.1 and 0.2.
-    Echoed {
-        /// The flow.
-        flow: EdgeFlowId,
-        /// The ICMP sequence number.
-        sequence: u16,
-        /// The bytes after the ICMP header.
-        payload: Vec<u8>,
-    },
+    /// Ignored. An edge of 0.10 sends it in place of [`EdgeReport::EchoReply`] until it gets [`EdgeOrder::UdpGso`], so
+    /// the reports behind it must stay readable.
+    Echoed { flow: EdgeFlowId, sequence: u16, payload: Vec<u8> },
     /// The flow is over on both sides. The last packets may still be under way.
     Ended {
         /// An id that either side has allocated.
@@ -341,24 +316,22 @@ pub enum EdgeReport {
     },
     /// All earlier listeners and flows have been reported.
     Complete,
-    /// The edge's version. Version 0.1 does not send this report.
+    /// The edge's version. It follows [`EdgeReport::Hello`] in the same message.
     Program {
         /// As `vxmesh --version` prints it.
         version: String,
     },
-    /// How many flows the edge can hold. Comes soon after [`EdgeReport::Hello`]. Version 0.1 does not
-    /// send this report.
+    /// How many flows the edge can hold. Comes soon after [`EdgeReport::Hello`].
     Room {
         /// Flows of all protocols.
         flows: u32,
     },
-    /// New flows are refused, because there are too many. Comes once a second at most. Version 0.1
-    /// does not send this report.
+    /// New flows are refused, because there are too many. Comes once a second at most.
     Full(EdgeQuotaReached),
-    /// Flows have failed for lack of a resource. Comes once a second at most, from version 0.3 on.
+    /// Flows have failed for lack of a resource. Comes once a second at most.
     Shortage(EdgeShortage),
     /// The peers of TCP connections have stopped or resumed acknowledging data, or have answered
-    /// [`EdgeOrder::ProbePeer`]. From version 0.3 on.
+    /// [`EdgeOrder::ProbePeer`].
     PeerLiveness {
         /// Ids that either side has allocated.
         flows: Vec<EdgeFlowId>,
@@ -379,17 +352,16 @@ pub enum EdgeReport {
         /// The error.
         error: RelayedIcmpError,
     },
-    /// Comes before [`EdgeReport::Complete`], and once a second at most if it changes. From version 0.3 on.
+    /// Comes before [`EdgeReport::Complete`], and once a second at most if it changes.
     PortRoom(EdgePortRoom),
-    /// Datagrams that the edge's sockets have dropped since the last such report. From version 0.3 on.
+    /// Datagrams that the edge's sockets have dropped since the last such report.
     UdpDrops {
         /// At a full receive buffer. The kernel may count a UDP_GRO batch as one.
         receive: u32,
         /// At a full send buffer or qdisc.
         send: u32,
     },
-    /// A connection waits for [`EdgeOrder::Release`]. Repeated every second until then, also to the next daemon. From
-    /// version 0.3 on.
+    /// A connection waits for [`EdgeOrder::ReleaseName`]. Repeated every second until then, also to the next daemon.
     ServerName {
         /// Of [`EdgeOrder::ConnectTls`] or [`EdgeOrder::ConnectHttp`].
         flow: EdgeFlowId,

@@ -9,8 +9,7 @@ use super::EdgeFlowId;
 /// A server name that waits for its verdict. It travels between shards as bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServerNameCheck {
-    /// `None` if the connection has been refused already, which only remains to be reported.
-    pub(crate) flow: Option<EdgeFlowId>,
+    pub(crate) flow: EdgeFlowId,
     pub(crate) container: SocketAddr,
     pub(crate) server: SocketAddr,
     /// `None` if the connection has none.

@@ -9,7 +9,7 @@ use crate::wire::vxlan::Vni;
 /// Servers trust these ports, also where `ip_unprivileged_port_start` lets the edge process bind them.
 const PRIVILEGED_PORTS_END: u16 = 1024;
 
-/// The default leaves every port to the kernel, as edge processes of 0.1 and 0.2 do.
+/// The default leaves every port to the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UdpSourcePorts {
     /// `ip_local_port_range`. No program can rely on such a port being free, so a container takes nothing away by it.

@@ -296,11 +296,7 @@ impl Nat<'_> {
     fn open_tcp(&mut self, packet: &OutboundPacket, frame: &mut [u8], syn: &TcpSegment) -> FrameVerdict {
         let OutboundPacket { arrival, flow_key, .. } = *packet;
         // For policy rules by domain name, the edge process must read the TLS server name or the HTTP Host header.
-        // `Err` is the verdict for a SYN that goes no further.
-        let needs_server_name = match self.needs_server_name(packet, frame) {
-            Ok(needs) => needs,
-            Err(verdict) => return verdict,
-        };
+        let needs_server_name = self.needs_server_name(packet);
 
         // The flow holds a copy of the SYN.
         let held_frame = copy_with_checksum(frame, arrival.view, arrival.offload);
@@ -321,14 +317,13 @@ impl Nat<'_> {
         let OutboundPacket { egress, flow_key, .. } = *packet;
         let from = container(&flow_key);
         let to = flow_key.outside;
-        // If the rules allow it, a source port below 1024 is mapped to such a port of the host. An edge process that
-        // still runs version 0.1 or 0.2 (`is_edge_old`) does not know that order.
+        // If the rules allow it, a source port below 1024 is mapped to such a port of the host.
         let is_privileged = from.at.port() < FIRST_UNPRIVILEGED_PORT && egress.rules.allow_privileged_port(to.ip());
         if needs_server_name && to.port() == HTTP_PORT {
             EdgeOrder::ConnectHttp { flow, from, to }
         } else if needs_server_name {
             EdgeOrder::ConnectTls { flow, from, to }
-        } else if is_privileged && !self.outside.is_edge_old {
+        } else if is_privileged {
             EdgeOrder::ConnectPrivileged { flow, from, to }
         } else {
             EdgeOrder::Connect { flow, from, to }
@@ -402,14 +397,8 @@ impl Nat<'_> {
         // The router counts as one hop.
         let ttl = view.ttl - 1;
         let payload = payload.to_vec();
-        // An edge process of version 0.1 or 0.2 knows only `Ping`, which lacks the traffic class and the DF flag.
-        let order = if self.outside.is_edge_old {
-            EdgeOrder::Ping { flow, to, ttl, sequence, payload }
-        } else {
-            let request = EchoMessage { ttl, traffic_class: traffic_class(frame, view), sequence, payload };
-            EdgeOrder::Echo { flow, to, dont_fragment: forbids_fragments(frame, view), request }
-        };
-        self.outside.orders.push(order);
+        let request = EchoMessage { ttl, traffic_class: traffic_class(frame, view), sequence, payload };
+        self.outside.orders.push(EdgeOrder::Echo { flow, to, dont_fragment: forbids_fragments(frame, view), request });
         FrameVerdict::Consumed
     }
 }

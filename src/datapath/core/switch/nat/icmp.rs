@@ -136,8 +136,8 @@ impl Nat<'_> {
 
         let flow = self.flow_of_quoted_datagram(network.vni, &quote)?;
 
-        // An edge process of version 0.1 or 0.2 does not know this order, and ICMP errors are rate-limited.
-        if !self.outside.is_edge_old && self.inside.replies.allow_relayed(arrival) {
+        // ICMP errors are rate-limited.
+        if self.inside.replies.allow_relayed(arrival) {
             // Only the payload behind the 8 bytes of UDP header is passed on. The edge process writes new headers.
             let payload = frame.get(quote.l4 + 8..view.end).unwrap_or_default();
             let payload_start = payload[..payload.len().min(MAX_ICMP_QUOTE_LEN)].to_vec();

@@ -32,7 +32,6 @@ impl Nat<'_> {
     pub(super) fn withhold(&mut self, flow: EdgeFlowId, segment: &TcpSegment) -> Option<FrameVerdict> {
         match self.outside.flows.tcp(flow)?.container_sends(segment, self.now) {
             SegmentFate::Forward => None,
-            _ if self.outside.is_edge_old => None,
             SegmentFate::ProbePeer => {
                 self.outside.orders.push(EdgeOrder::ProbePeer { flow });
                 Some(FrameVerdict::Consumed)

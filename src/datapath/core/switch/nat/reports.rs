@@ -8,11 +8,9 @@ use super::state::Nat;
 use crate::core::balance::{GeneratedFrame, TransportPacket};
 use crate::core::conntrack::FlowKey;
 use crate::core::edge::flows::UdpClient;
-use crate::core::edge::message::{EchoMessage, EdgeFlowOrigin, EdgeOrder, EdgeReport, EgressFailure, IngressMapping};
+use crate::core::edge::message::{EdgeFlowOrigin, EdgeOrder, EdgeReport, EgressFailure, IngressMapping};
 use crate::core::edge::{EdgeFlowId, FIRST_INGRESS_FLOW};
-use crate::core::frames::envelope::DEFAULT_HOP_LIMIT;
 use crate::core::plan::{Egress, ForwardTarget, IngressTarget, NetworkPlan};
-use crate::core::release::Release;
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::core::switch::icmp::IcmpError;
@@ -24,8 +22,7 @@ impl Nat<'_> {
     /// Applies a report of the edge process to the NAT table, and sends containers the packets that follow from it,
     /// such as an RST, an ICMP error or an echo reply.
     ///
-    /// The edge process outlives the daemon, so it may be of an older version, and it lists its existing flows to each
-    /// new daemon.
+    /// The edge process outlives the daemon, so it lists its existing flows to each new daemon.
     pub(crate) fn on_edge_report(&mut self, report: EdgeReport) {
         match report {
             // What has become of an egress flow. A container's SYN is held until the edge process has connected.
@@ -35,10 +32,6 @@ impl Nat<'_> {
             EdgeReport::Error { flow, from, failure } => self.pass_send_failure_in(flow, from, failure),
             EdgeReport::IcmpError { flow, error } => self.pass_error_in(flow, &error),
             EdgeReport::EchoReply { flow, reply } => self.echoed(flow, &reply),
-            // The echo reply of versions 0.1 and 0.2, which lacks the TTL and the traffic class.
-            EdgeReport::Echoed { flow, sequence, payload } => {
-                self.echoed(flow, &EchoMessage { ttl: DEFAULT_HOP_LIMIT, traffic_class: 0, sequence, payload });
-            }
             // A connection waits for the policy's verdict on its TLS server name or HTTP host.
             EdgeReport::ServerName { flow, name } => self.on_server_name(flow, name),
             // The outside peers of these TCP connections have stopped or resumed answering.
@@ -65,11 +58,11 @@ impl Nat<'_> {
             EdgeReport::Room { flows } => self.outside.flows.set_limit(flows as usize),
             // A quota has cost traffic: a new flow was refused, or one in use was evicted.
             EdgeReport::Full(full) => self.outside.full.push(full),
-            EdgeReport::Program { version } => self.record_edge_version(&version),
 
             // These do not concern NAT.
-            EdgeReport::PortRoom(_) | EdgeReport::UdpDrops { .. } => {}
-            EdgeReport::Hello | EdgeReport::Listening { .. } | EdgeReport::Shortage(_) => {}
+            EdgeReport::PortRoom(_) | EdgeReport::UdpDrops { .. } | EdgeReport::Echoed { .. } => {}
+            EdgeReport::Hello | EdgeReport::Program { .. } | EdgeReport::Listening { .. } | EdgeReport::Shortage(_) => {
+            }
         }
     }
 
@@ -77,12 +70,6 @@ impl Nat<'_> {
     fn end_flow(&mut self, flow: EdgeFlowId) {
         self.close(flow);
         self.outside.flows.end(flow, self.now);
-    }
-
-    /// Records which orders the edge process of this version understands.
-    fn record_edge_version(&mut self, version: &str) {
-        self.outside.is_edge_old = Release::of(version) < Release::of("0.3");
-        self.outside.edge_reads_http = Release::of(version) >= Release::of("0.4");
     }
 
     /// Enters a flow that the edge process already has into the NAT table.
@@ -129,7 +116,7 @@ impl Nat<'_> {
         let Some(vni) = Vni::new(service.vni) else { return };
         let protocol = if udp { protocol::UDP } else { protocol::TCP };
         let flow_key = FlowKey { vni, protocol, inside: service.at, outside: client };
-        // The rules may have changed meanwhile, or a daemon before 0.10 may have let the client in.
+        // The rules may have changed meanwhile.
         if !self.plan.admits_client(&IngressTarget::of_flow(&flow_key), real_client) {
             return self.outside.orders.push(EdgeOrder::End { flow });
         }

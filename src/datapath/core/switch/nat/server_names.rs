@@ -11,8 +11,6 @@ use crate::core::edge::server_name::ServerNameCheck;
 use crate::core::edge::{EdgeFlowId, FIRST_UNPRIVILEGED_PORT};
 use crate::core::plan::{ForwardTarget, PortId};
 use crate::core::policy::{Attempt, Direction, EndpointPolicy, HTTP_PORT, HTTPS_PORT, PolicyVerdict, is_public};
-use crate::core::stats::drops::DropReason;
-use crate::core::switch::arrival::FrameVerdict;
 use crate::wire::frame::protocol;
 
 impl Nat<'_> {
@@ -20,21 +18,17 @@ impl Nat<'_> {
     /// connection until the container's policy has judged that name.
     ///
     /// The SYN has passed the policy already, but perhaps only because its address came from the DNS answer for an
-    /// allowed name. Other sites may share that address, so the name must be checked again. The error is the verdict
-    /// for the SYN if that check is required, and the edge process is not known to support it.
-    pub(super) fn needs_server_name(&mut self, packet: &OutboundPacket, syn: &[u8]) -> Result<bool, FrameVerdict> {
+    /// allowed name. Other sites may share that address, so the name must be checked again.
+    pub(super) fn needs_server_name(&self, packet: &OutboundPacket) -> bool {
         let OutboundPacket { arrival, egress, flow_key: FlowKey { inside, outside, .. }, .. } = *packet;
-        let ForwardTarget::Port(port) = arrival.from else { return Ok(false) };
-        // The edge process may be older than the daemon. It reads TLS from version 0.3 on, and HTTP from 0.4 on.
-        let can_be_read = match outside.port() {
-            HTTPS_PORT => !self.outside.is_edge_old,
-            HTTP_PORT => self.outside.edge_reads_http,
-            _ => return Ok(false),
-        };
+        let ForwardTarget::Port(port) = arrival.from else { return false };
+        if ![HTTPS_PORT, HTTP_PORT].contains(&outside.port()) {
+            return false;
+        }
 
         // Rules by name do not apply to a port that a host of the cluster has published.
         if egress.binding(outside, protocol::TCP).is_some() {
-            return Ok(false);
+            return false;
         }
 
         let by_address = self.judge_by_address(port, outside);
@@ -42,17 +36,7 @@ impl Nat<'_> {
         // A rule that denies a name overrides one that allows the address.
         let has_denied_names = policy.is_some_and(EndpointPolicy::enforces_denied_names);
         let address_suffices = matches!(by_address, PolicyVerdict::Allow(_)) && !has_denied_names;
-
-        if address_suffices {
-            return Ok(can_be_read && is_name_worth_reading(policy, inside, outside));
-        }
-        if can_be_read {
-            return Ok(true);
-        }
-
-        // The connection needs a name, which this edge process cannot read. Only rules in a dry run let it pass.
-        let is_dry_run = matches!(by_address, PolicyVerdict::WouldRefuse(_)) && !has_denied_names;
-        if is_dry_run { Ok(false) } else { Err(self.refuse_unreadable_name(packet, port, syn)) }
+        !address_suffices || is_name_worth_reading(policy, inside, outside)
     }
 
     /// What the policy of the container at `port` says about a TCP connection to `server`, if no name is known.
@@ -69,27 +53,12 @@ impl Nat<'_> {
         self.plan.judge(port, &attempt)
     }
 
-    /// Refuses the SYN of a connection whose server name must be checked, but cannot be read by the edge process.
-    #[inline]
-    fn refuse_unreadable_name(&mut self, packet: &OutboundPacket, port: PortId, syn: &[u8]) -> FrameVerdict {
-        // The edge process may not have reported its version yet. Drop the SYN, which TCP retransmits.
-        if !self.outside.complete {
-            return FrameVerdict::Drop(DropReason::NoEdge);
-        }
-
-        // A check without a flow only reports the refusal.
-        let FlowKey { inside, outside, .. } = packet.flow_key;
-        let check = ServerNameCheck { flow: None, container: inside, server: outside, name: None };
-        self.outside.server_names.push((port, check));
-        self.inside.replies.reset(packet.arrival, syn, DropReason::Policy)
-    }
-
     /// Takes the name that the edge process has read. If the container is not attached again yet, the edge repeats it.
     pub(super) fn on_server_name(&mut self, flow: EdgeFlowId, name: Option<String>) {
         let Some(FlowKey { vni, inside, outside, .. }) = self.outside.flows.ends(flow) else { return };
         let holder = self.plan.network(vni).and_then(|network| network.neighbor(inside.ip()));
         if let Some(ForwardTarget::Port(port)) = holder.map(|holder| holder.target) {
-            let check = ServerNameCheck { flow: Some(flow), container: inside, server: outside, name };
+            let check = ServerNameCheck { flow, container: inside, server: outside, name };
             self.outside.server_names.push((port, check));
         }
     }
@@ -118,15 +87,14 @@ impl NatState {
 
     /// Lets a held connection go on, or resets both of its sides.
     pub(crate) fn conclude(&mut self, check: &ServerNameCheck, is_allowed: bool) {
-        let Some(flow) = check.flow else { return };
+        let flow = check.flow;
         // Meanwhile, another connection may have got the id.
         if !self.flows.ends(flow).is_some_and(|key| key.inside == check.container && key.outside == check.server) {
             return;
         }
 
         self.orders.push(match is_allowed {
-            true if self.edge_reads_http => EdgeOrder::ReleaseName { flow, name: check.name.clone() },
-            true => EdgeOrder::Release { flow },
+            true => EdgeOrder::ReleaseName { flow, name: check.name.clone() },
             false => EdgeOrder::End { flow },
         });
     }

@@ -42,10 +42,6 @@ pub struct NatState {
     /// Whether the edge process has reported all its flows. Until then, an unknown flow may be one
     /// of them.
     pub(super) complete: bool,
-    /// Whether the edge process is of 0.1 or 0.2, and does not know later orders such as `ProbePeer` and `Echo`.
-    pub(super) is_edge_old: bool,
-    /// Whether it is of 0.4 or later, and knows `ConnectHttp` and `ReleaseName`.
-    pub(super) edge_reads_http: bool,
     /// Connections that were lost with an edge process, and whose containers still need a reset.
     pub(super) lost: Vec<EdgeFlowId>,
     /// Whether flows without a container wait for the end of [`NAT_STARTUP_GRACE`].
@@ -85,8 +81,6 @@ impl NatState {
             orders: Vec::new(),
             server_names: Vec::new(),
             complete: false,
-            is_edge_old: true,
-            edge_reads_http: false,
             lost: Vec::new(),
             has_stranded_flows: false,
             entered: None,
@@ -254,7 +248,5 @@ impl NatState {
         self.flows.forget_live();
         self.orders.clear();
         self.complete = false;
-        self.is_edge_old = true;
-        self.edge_reads_http = false;
     }
 }

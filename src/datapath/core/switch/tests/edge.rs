@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use super::*;
 use crate::core::balance::SharedFlowState;
 use crate::core::edge::fragmentation::Fragmentation;
-use crate::core::edge::message::{ContainerSocket, EdgeFlowOrigin, EdgeOrder, EdgeReport, EgressFailure};
+use crate::core::edge::message::{ContainerSocket, EchoMessage, EdgeFlowOrigin, EdgeOrder, EdgeReport, EgressFailure};
 use crate::core::edge::{EDGE_FLOW_PORT, EDGE_V4, EDGE_V6, EdgeFlowId, FIRST_INGRESS_FLOW};
 use crate::core::plan::{Egress, EgressDenyList, IngressTarget};
 use crate::core::shard::ShardId;
@@ -345,7 +345,9 @@ fn long_pings_are_put_together() {
             assert_eq!(lab.port(A, &mut piece), FrameVerdict::Consumed);
         }
         let orders = lab.orders();
-        let [EdgeOrder::Ping { to, sequence: 3, payload, .. }] = &orders[..] else { panic!("{orders:?}") };
+        let [EdgeOrder::Echo { to, request: EchoMessage { sequence: 3, payload, .. }, .. }] = &orders[..] else {
+            panic!("{orders:?}")
+        };
         assert_eq!((*to, &payload[..]), (server(v6), &[9; 80][..]));
     }
 }
@@ -358,9 +360,9 @@ fn pings_are_sent_by_the_edge() {
         let mut request = ping((a().mac, container), (lab.router_mac(), server(v6)));
         assert_eq!(lab.port(A, &mut request), FrameVerdict::Consumed);
         let orders = lab.orders();
-        let [EdgeOrder::Ping { flow, to, ttl, sequence, payload }] = &orders[..] else { panic!("{orders:?}") };
-        assert_eq!((*to, *ttl, *sequence, &payload[..]), (server(v6), 63, 3, &b"payload"[..]));
-        lab.hear(EdgeReport::Echoed { flow: *flow, sequence: 3, payload: payload.clone() });
+        let [EdgeOrder::Echo { flow, to, request, .. }] = &orders[..] else { panic!("{orders:?}") };
+        assert_eq!((*to, request.ttl, request.sequence, &request.payload[..]), (server(v6), 63, 3, &b"payload"[..]));
+        lab.hear(EdgeReport::EchoReply { flow: *flow, reply: request.clone() });
         let noticed = lab.noticed();
         let [(ForwardTarget::Port(A), answer)] = &noticed[..] else { panic!("{noticed:?}") };
         let answer = Reply::read(answer);

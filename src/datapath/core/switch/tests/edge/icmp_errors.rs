@@ -3,13 +3,6 @@
 use super::*;
 use crate::core::edge::message::RelayedIcmpError;
 
-/// A lab whose edge process has this version.
-fn lab_of(version: &str) -> SwitchLab {
-    let mut lab = lab();
-    lab.hear(EdgeReport::Program { version: version.to_owned() });
-    lab
-}
-
 /// Lets container A send a datagram from port 5353 to port 53 outside.
 fn udp_flow(lab: &mut SwitchLab, v6: bool) -> EdgeFlowId {
     let mut frame = lab.sent(v6, Packet { ports: (5353, 53), ..Packet::udp(b"question") }, Sum::Complete);
@@ -23,7 +16,7 @@ fn udp_flow(lab: &mut SwitchLab, v6: bool) -> EdgeFlowId {
 #[test]
 fn only_errors_pass_from_the_edge_to_a_container() {
     for (v6, errors) in [(false, &[3, 11, 12][..]), (true, &[1, 2, 3, 4])] {
-        let mut lab = lab_of("0.3.0");
+        let mut lab = lab();
         let flow = udp_flow(&mut lab, v6);
         for kind in 0..=u8::MAX {
             let error = RelayedIcmpError { from: server(v6), kind, code: 1, info: 0, quote: b"que".to_vec() };
@@ -38,8 +31,8 @@ fn only_errors_pass_from_the_edge_to_a_container() {
 
 #[test]
 fn a_container_refuses_only_datagrams_of_its_own_flows() {
-    for (v6, version) in [(false, "0.3.0"), (true, "0.3.0"), (false, "0.2.0")] {
-        let mut lab = lab_of(version);
+    for v6 in [false, true] {
+        let mut lab = lab();
         let flow = udp_flow(&mut lab, v6);
         let (own, other) = if v6 { (a().v6, b().v6) } else { (a().v4, b().v4) };
         let mut refuse = |to: IpAddr, port: u16| {
@@ -52,10 +45,6 @@ fn a_container_refuses_only_datagrams_of_its_own_flows() {
             lab.port(A, &mut error);
             lab.orders()
         };
-        if version == "0.2.0" {
-            assert_eq!(refuse(own, 5353), [], "it could not read the rest of the message");
-            continue;
-        }
         assert_eq!(refuse(own, 5353), [EdgeOrder::PortUnreachable { flow, quote: b"answer".to_vec() }]);
         assert_eq!((refuse(own, 5354), refuse(other, 5353)), (vec![], vec![]));
         assert!((0..1000).flat_map(|_| refuse(own, 5353)).count() < 200, "the rate is limited");

@@ -11,10 +11,9 @@ impl SwitchLab {
         self.port(A, &mut frame)
     }
 
-    /// A connection whose SYN has the sequence number 99, and has been answered by an edge of this version.
-    fn answered(v6: bool, version: &str) -> (SwitchLab, EdgeFlowId) {
+    /// A connection whose SYN has the sequence number 99, and has been answered by the edge.
+    fn answered(v6: bool) -> (SwitchLab, EdgeFlowId) {
         let mut lab = lab();
-        lab.hear(EdgeReport::Program { version: version.to_owned() });
         lab.segment(v6, flag::SYN, 99, b"");
         let [EdgeOrder::Connect { flow, .. }] = lab.orders()[..] else { panic!("no order") };
         lab.hear(EdgeReport::Connected { flow });
@@ -29,7 +28,7 @@ impl SwitchLab {
 
 #[test]
 fn a_reset_for_the_syn_ack_ends_the_connection_outside() {
-    let (mut lab, flow) = SwitchLab::answered(false, "0.3.0");
+    let (mut lab, flow) = SwitchLab::answered(false);
     assert_eq!(lab.segment(false, flag::RST, 5000, b""), TO_EDGE);
     assert_eq!(lab.orders(), [], "this one is for an earlier connection");
     assert_eq!(lab.segment(false, flag::RST, 100, b""), TO_EDGE);
@@ -38,7 +37,7 @@ fn a_reset_for_the_syn_ack_ends_the_connection_outside() {
 
 #[test]
 fn a_syn_with_another_sequence_number_is_a_new_connection() {
-    let (mut lab, mut old) = SwitchLab::answered(false, "0.3.0");
+    let (mut lab, mut old) = SwitchLab::answered(false);
     assert_eq!((lab.segment(false, flag::SYN, 99, b""), lab.orders()), (TO_EDGE, vec![]));
     // The second time, the edge is still connecting.
     for sequence in [7000, 9000] {
@@ -51,7 +50,7 @@ fn a_syn_with_another_sequence_number_is_a_new_connection() {
 
 #[test]
 fn a_new_connection_leaves_the_edge_the_last_bytes_of_a_closed_one() {
-    let (mut lab, _) = SwitchLab::answered(false, "0.3.0");
+    let (mut lab, _) = SwitchLab::answered(false);
     assert_eq!(lab.segment(false, flag::ACK | flag::FIN, 100, b"bye"), TO_EDGE);
     lab.segment(false, flag::SYN, 7000, b"");
     assert!(matches!(lab.orders()[..], [EdgeOrder::Connect { .. }]));
@@ -60,7 +59,7 @@ fn a_new_connection_leaves_the_edge_the_last_bytes_of_a_closed_one() {
 #[test]
 fn a_keepalive_waits_until_the_peer_has_answered() {
     for (v6, payload) in [(false, &b""[..]), (true, b"x")] {
-        let (mut lab, flow) = SwitchLab::answered(v6, "0.3.0");
+        let (mut lab, flow) = SwitchLab::answered(v6);
         assert_eq!(lab.segment(v6, flag::ACK, 100, b""), TO_EDGE);
         for _ in 0..2 {
             assert_eq!(lab.segment(v6, flag::ACK, 99, payload), FrameVerdict::Consumed);
@@ -76,14 +75,8 @@ fn a_keepalive_waits_until_the_peer_has_answered() {
 }
 
 #[test]
-fn an_edge_of_0_2_gets_keepalives_at_once() {
-    let (mut lab, _) = SwitchLab::answered(false, "0.2.0");
-    assert_eq!((lab.segment(false, flag::ACK, 99, b""), lab.orders()), (TO_EDGE, vec![]));
-}
-
-#[test]
 fn data_for_a_stalled_peer_is_not_acknowledged() {
-    let (mut lab, flow) = SwitchLab::answered(false, "0.3.0");
+    let (mut lab, flow) = SwitchLab::answered(false);
     lab.hear(EdgeReport::PeerLiveness { flows: vec![flow], answers: false });
     assert_eq!(lab.segment(false, flag::ACK, 100, b"data"), FrameVerdict::Drop(DropReason::PeerSilent));
     assert_eq!(lab.segment(false, flag::ACK, 104, b""), TO_EDGE);

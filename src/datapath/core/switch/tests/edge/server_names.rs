@@ -3,12 +3,10 @@
 use super::*;
 use crate::core::policy::EndpointPolicy;
 
-/// Container A has these rules, and the edge process this version.
-fn ruled(rules: &[&str], version: &str) -> SwitchLab {
+/// Container A has these rules.
+fn ruled(rules: &[&str]) -> SwitchLab {
     let lab = lab();
-    let mut lab = SwitchLab { plan: lab.plan.with_port_policy(A, EndpointPolicy::of(rules)), ..lab };
-    lab.hear(EdgeReport::Program { version: version.to_owned() });
-    lab
+    SwitchLab { plan: lab.plan.with_port_policy(A, EndpointPolicy::of(rules)), ..lab }
 }
 
 fn call(lab: &mut SwitchLab, port: u16) -> FrameVerdict {
@@ -18,7 +16,7 @@ fn call(lab: &mut SwitchLab, port: u16) -> FrameVerdict {
 
 #[test]
 fn a_verdict_reaches_only_the_connection_that_has_asked() {
-    let mut lab = ruled(&["allow a.org"], "0.3.0");
+    let mut lab = ruled(&["allow a.org"]);
     call(&mut lab, 22);
     call(&mut lab, 443);
     let [EdgeOrder::Connect { flow: other, .. }, EdgeOrder::ConnectTls { flow, .. }] = lab.orders()[..] else {
@@ -28,32 +26,15 @@ fn a_verdict_reaches_only_the_connection_that_has_asked() {
     let (port, mut check) = lab.switch.outside.take_server_names().remove(0);
     assert_eq!((port, check.server), (A, SocketAddr::new(server(false), 443)));
     [true, false].into_iter().for_each(|is_allowed| lab.switch.outside.conclude(&check, is_allowed));
-    assert_eq!(lab.orders(), [EdgeOrder::Release { flow }, EdgeOrder::End { flow }]);
-    check.flow = Some(other);
+    assert_eq!(lab.orders(), [EdgeOrder::ReleaseName { flow, name: check.name.clone() }, EdgeOrder::End { flow }]);
+    check.flow = other;
     lab.switch.outside.conclude(&check, true);
     assert_eq!(lab.orders(), []);
 }
 
 #[test]
-fn an_edge_process_that_reads_no_names_gets_no_connection_that_needs_one() {
-    let mut lab = ruled(&["allow a.org"], "0.2.0");
-    assert_eq!((call(&mut lab, 443), lab.orders()), (FrameVerdict::Reply(Some(DropReason::Policy)), vec![]));
-    assert!(lab.switch.outside.has_server_names(), "the refusal is reported");
-    lab.switch.outside.forget_edge();
-    assert_eq!(call(&mut lab, 443), FrameVerdict::Drop(DropReason::NoEdge));
-
-    for rules in [&["allow a.org", "allow 198.51.100.80"][..], &["allow a.org dry-run"]] {
-        let mut lab = ruled(rules, "0.2.0");
-        call(&mut lab, 443);
-        assert!(matches!(lab.orders()[..], [EdgeOrder::Connect { .. }]), "{rules:?}");
-    }
-}
-
-#[test]
-fn plain_http_shows_its_host_or_is_refused() {
-    let mut old = ruled(&["allow a.org"], "0.3.0");
-    assert_eq!((call(&mut old, 80), old.orders()), (FrameVerdict::Reply(Some(DropReason::Policy)), vec![]));
-    let (mut lab, name) = (ruled(&["allow a.org"], "0.4.0"), Some("a.org".to_owned()));
+fn plain_http_shows_its_host() {
+    let (mut lab, name) = (ruled(&["allow a.org"]), Some("a.org".to_owned()));
     call(&mut lab, 80);
     let [EdgeOrder::ConnectHttp { flow, .. }] = lab.orders()[..] else { panic!("no order") };
     lab.hear(EdgeReport::ServerName { flow, name: name.clone() });
@@ -66,7 +47,7 @@ fn plain_http_shows_its_host_or_is_refused() {
 fn a_connection_that_its_address_allows_shows_its_name_if_a_rule_has_one() {
     for (rules, is_held) in [(&["allow a.org", "allow internet"][..], true), (&["allow internet"], false)] {
         for port in [80, 443] {
-            let mut lab = ruled(rules, "0.4.0");
+            let mut lab = ruled(rules);
             call(&mut lab, port);
             assert_eq!(!matches!(lab.orders()[..], [EdgeOrder::Connect { .. }]), is_held, "{rules:?} {port}");
         }
