@@ -1,7 +1,5 @@
 //! DNAT for services: finds the flow of each packet, and the addresses that the switch must write into it.
 
-use std::net::SocketAddr;
-
 use super::balancer::{Balancer, FragmentTranslation};
 use super::context::{DnatRoute, OriginalDestination, PacketContext, SocketPair};
 use super::flow::ConntrackEntry;
@@ -65,18 +63,6 @@ impl Balancer {
         if let Some(route) = self.route_known_flow(context, vip_version, port, &tuple, segment)? {
             return Ok(route);
         }
-
-        // Release 0.1 saved a flow to a published port under the virtual IP behind that port. After an upgrade from it,
-        // a packet in mid-stream therefore finds no flow: correct the saved flow's key, and look again.
-        let is_syn = segment.is_some_and(TcpSegment::opens);
-        if !is_syn
-            && let Some(behind) = called.behind
-            && self.upgrade_saved_flow(context, behind, ports)
-            && let Some(route) = self.route_known_flow(context, vip_version, port, &tuple, segment)?
-        {
-            return Ok(route);
-        }
-
         self.open(context, called, port, ports, segment)
     }
 
@@ -206,22 +192,6 @@ impl Balancer {
             Some(FragmentTranslation::Out(route)) => Ok(route),
             Some(FragmentTranslation::In(_)) | None => Err(DropReason::LostFragment),
         }
-    }
-
-    /// Corrects a flow that version 0.1 has saved: the client has connected to a host's published port, but the saved
-    /// flow has the virtual IP behind it. Returns whether there was one.
-    fn upgrade_saved_flow(&mut self, context: PacketContext, to: SocketAddr, ports: (u16, u16)) -> bool {
-        let PacketContext { network, now, addresses: (client, called), protocol } = context;
-        let tuple = FlowTuple::new(network.vni, protocol, (client, to.ip()), (ports.0, to.port()));
-        let Some((id, _)) = self.flows.find(&tuple) else { return false };
-
-        // A restored flow has no TAP until its client sends a packet.
-        if !self.flows.get(id).is_some_and(|flow| flow.port().is_none() && flow.called() == to.ip()) {
-            return false;
-        }
-
-        let Some(flow) = self.flows.remove(id) else { return false };
-        self.flows.insert(flow.by_host(called, ports.1), now).is_ok()
     }
 
     /// A container's ICMP error quotes a packet after NAT. Returns that packet's source and destination before NAT, or

@@ -158,14 +158,6 @@ impl ConntrackEntry {
         self.client.into()
     }
 
-    /// The same flow with a host's published port as its original destination.
-    pub(super) fn by_host(mut self, called: IpAddr, port: u16) -> ConntrackEntry {
-        self.called = called.into();
-        self.ports.1 = port;
-        self.marks |= MARK_PUBLISHED_PORT;
-        self
-    }
-
     pub(super) fn called(&self) -> IpAddr {
         self.called.into()
     }

@@ -261,11 +261,6 @@ impl Balancer {
         ((restored, !is_damaged), return_paths)
     }
 
-    /// The backend that the previous daemon has saved for an external client whose flow is not adopted yet.
-    pub(crate) fn saved_backend(&self, vni: Vni, protocol: u8, ends: SocketPair) -> Option<IpAddr> {
-        self.unadopted.get(&FlowTuple::between(vni, protocol, ends)).map(ConntrackEntry::backend)
-    }
-
     /// Takes over the flow of an external client. The edge process knows its backend.
     pub fn adopt(&mut self, vni: Vni, protocol: u8, ends: SocketPair, backend: IpAddr, now: Now) {
         let client = ends.0.ip();

@@ -128,20 +128,10 @@ impl Nat<'_> {
             self.outside.flows.set_udp_client(flow, client);
         }
 
-        let backend = self.saved_udp_backend(&flow_key).unwrap_or(backend);
         if backend != service.at.ip() {
             self.inside.balancer.adopt(vni, protocol, (client, service.at), backend, self.now);
             self.share_backend_key(flow, &flow_key);
         }
-    }
-
-    /// The backend of an external UDP client in the saved flows, if it still takes clients. It wins over the one that
-    /// the edge process has stored, because daemons up to 0.7 report only a flow's first backend.
-    fn saved_udp_backend(&self, flow_key: &FlowKey) -> Option<IpAddr> {
-        let FlowKey { vni, protocol: protocol::UDP, inside, outside } = *flow_key else { return None };
-        let saved = self.inside.balancer.saved_backend(vni, protocol::UDP, (outside, inside))?;
-        let backend = self.plan.network(vni)?.vip(inside.ip())?.backend(saved)?;
-        if backend.is_usable() { Some(saved) } else { None }
     }
 
     /// The edge process has connected: forwards the container's SYN to it.

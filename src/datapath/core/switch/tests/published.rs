@@ -347,23 +347,6 @@ fn calls_of_hosts_and_of_the_service_are_told_apart() {
     }
 }
 
-/// Version 0.1 has saved the flow as if the container had called the virtual IP.
-#[test]
-fn calls_of_hosts_go_on_after_an_upgrade() {
-    let mut lab = lab(b());
-    let (own, host) = (SocketAddr::new(a().v4, 6000), SocketAddr::new(own_vtep(), 8080));
-    let macs = (a().mac, lab.router_mac());
-    lab.port(A, &mut segment(own, vip(), macs, flag::SYN));
-    let saved = lab.switch.save_flows(lab.now);
-    lab.switch = Switch::new(1);
-    assert_eq!(lab.switch.restore_flows(&saved, Duration::ZERO, lab.now), (1, true));
-    let mut data = segment(own, host, macs, flag::ACK);
-    assert_eq!(lab.port(A, &mut data), FrameVerdict::To(ForwardTarget::Port(B)));
-    let mut answer = segment(backend_at(b()), own, (b().mac, a().mac), flag::ACK);
-    assert_eq!(lab.port(B, &mut answer), FrameVerdict::To(ForwardTarget::Port(A)));
-    assert_eq!(ends(&answer), (host, own));
-}
-
 #[test]
 fn a_container_of_another_network_keeps_its_address_too() {
     let (own, called) = (SocketAddr::new(caller().v4, 6000), SocketAddr::new(own_vtep(), 8080));

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::core::balance::FormerPort;
-use crate::core::edge::message::IngressMapping;
 
 fn service(scheduler: Scheduler, affinity: Option<Duration>, hosts: &[Host]) -> Vip {
     let backend = |host: &Host| VipBackend { ip: host.v4, weight: 1, standing: BackendHealth::Ready };
@@ -105,28 +104,4 @@ fn a_udp_session_follows_its_port_away_from_a_virtual_ip_whose_backends_have_fai
         lab.port(EDGE, &mut request.clone());
         assert_eq!(lab.switch.outside.take_orders().contains(&EdgeOrder::End { flow: FLOW }), ends, "{outage:?}");
     }
-}
-
-/// A daemon of 0.7 has told the edge process only the first backend.
-#[test]
-fn a_udp_client_keeps_its_saved_backend_over_an_upgrade() {
-    let mut lab = published(b(), protocol::UDP);
-    called(&mut lab);
-    let there = SocketAddr::new(FLOW.address(false), EDGE_FLOW_PORT);
-    let request = datagram(FLOW.edge(false, false), there, (Mac([2; 6]), lab.router_mac()));
-    lab.port(EDGE, &mut request.clone());
-    let [EdgeOrder::Placed { at: current, .. }] = lab.switch.outside.take_orders()[..] else { panic!("no order") };
-
-    let saved = lab.switch.save_flows(lab.now);
-    lab.switch = Switch::new(7);
-    lab.switch.restore_flows(&saved, Duration::ZERO, lab.now);
-    serve(&mut lab, service(Scheduler::RoundRobin, None, &[b(), c()]));
-    let first = IngressMapping { backend: c().v4, ..current };
-    let origin = EdgeFlowOrigin::Client { client: client(), listener: LISTENER, placed: Some(first), udp: true };
-    lab.switch.hear(&lab.plan, lab.now, EdgeReport::Known { flow: FLOW, origin });
-
-    for _ in 0..2 {
-        assert_eq!(lab.port(EDGE, &mut request.clone()), FrameVerdict::To(ForwardTarget::Port(B)));
-    }
-    assert_eq!(lab.switch.outside.take_orders(), [EdgeOrder::Placed { flow: FLOW, at: current }]);
 }
