@@ -93,8 +93,8 @@ pub fn run_reloadable(
     tune_process();
 
     let group = options.socket_group.as_deref().map(confinement::find_group).transpose()?;
-    // The previous daemon has left a process, the holder, that keeps its TAPs and sockets open across the restart. The
-    // holder also has the lock on the data directory, and releases it on this connection. So connect before anything
+    // The previous daemon has left a process, the holder, that keeps its TAPs and sockets open across the restart. That
+    // of 0.10 also has the lock on the data directory, and releases it on this connection. So connect before anything
     // here takes that lock.
     let previous = PreviousHolder::connect(&options.data_dir);
     // A helper process keeps root for the few operations that need it, until this guard is dropped.
@@ -217,7 +217,7 @@ async fn run_until_signal(
 /// Call this only after the store is open and the ports are bound. Otherwise, in a loop of failing starts, it would
 /// keep sockets open in which frames and DNS queries wait in vain.
 fn start_own_holder(control: &Arc<Control>) -> Result<(), Error> {
-    control.fd_store.start_holder(&control.options.data_dir, control.store.lock_file());
+    control.fd_store.start_holder(&control.options.data_dir);
     control.keep_vxlan_sockets();
     jobs::start_holder_job(control)
 }

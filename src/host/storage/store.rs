@@ -8,7 +8,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -93,7 +93,8 @@ pub struct Store {
     /// finished one that was damaged since, and silently goes back to the one before.
     last_commit: File,
     has_lost_commit: bool,
-    lock: Arc<File>,
+    /// Keeps the data directory locked.
+    _lock: File,
 }
 
 /// JSON by the table's name and the record's id.
@@ -130,7 +131,7 @@ impl Store {
             staged: Mutex::default(),
             last_commit,
             has_lost_commit: false,
-            lock: Arc::new(lock),
+            _lock: lock,
         };
 
         // Commits are numbered, and each one's number is kept both in the database and in the file `last_commit`. Read
@@ -157,11 +158,6 @@ impl Store {
             changes.check_format(dir)
         })?;
         Ok(previous_commit)
-    }
-
-    /// The data directory stays locked for as long as any process has a copy of this descriptor.
-    pub(crate) fn lock_file(&self) -> Arc<File> {
-        self.lock.clone()
     }
 
     /// Whether the last change before this start was finished, and is gone.

@@ -2,19 +2,13 @@
 //!
 //! | since the daemon's end | the holder has |
 //! | --- | --- |
-//! | up to 1 s | everything, and the data directory's lock |
+//! | up to 1 s | everything |
 //! | up to 10 s | the TAPs and the DNS sockets |
-//!
-//! The lock is for downgrades. Versions before 0.5 bind the VXLAN port before they ask the holder, and exit if it is
-//! taken. But before that, each of them waits two seconds for the lock. Later versions connect first.
 
 use std::collections::BTreeMap;
 use std::ffi::CStr;
-use std::fs::{File, TryLockError};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nix::poll::PollTimeout;
@@ -23,18 +17,14 @@ use socket2::SockRef;
 use super::channel::{MAX_FDS_PER_MESSAGE, accept_own, is_readable, receive, send};
 use super::key::{FD_KEY_LEN, FdKey};
 use crate::host::os::socket_file::SocketFile;
-use crate::host::storage::store::LOCK_FILE;
 
 /// The process's name in /proc.
 pub(crate) const HOLDER_NAME: &CStr = c"vxmesh-hold";
 
-/// Well below the time for which earlier versions wait for the lock.
+/// Below the time for which a daemon with another data directory waits for the VXLAN port.
 const UNDERLAY_LINGER: Duration = Duration::from_secs(1);
 /// glibc gives a query up after two attempts of five seconds. From then on, a refusal serves containers better.
 const CONTAINER_LINGER: Duration = Duration::from_secs(10);
-/// How long a daemon that has locked the data directory may take to connect. Version 0.1 never does, and deletes
-/// interfaces that are open elsewhere for a second.
-const EARLIER_VERSION_LINGER: Duration = Duration::from_millis(500);
 /// How often a holder without a daemon looks at the data directory.
 const DATA_DIR_POLL_INTERVAL_MS: u16 = 20;
 
@@ -78,11 +68,10 @@ pub(crate) fn hold(listener: BorrowedFd<'_>) -> io::Result<()> {
     let file = SocketFile::adopt(path);
 
     let mut held = serve_daemon(&accept_own(listener)?);
-    let Some(next) = await_next_daemon(listener, &file, &path.with_file_name(LOCK_FILE), &mut held) else {
+    let Some(next) = await_next_daemon(listener, &file, &mut held) else {
         return Ok(());
     };
     drop(file);
-    held.remove(&FdKey::LOCK);
 
     let sent = send_all(&next, &held);
     // Before the connection ends: the next daemon may then close a socket, and bind its port anew.
@@ -109,40 +98,20 @@ fn serve_daemon(daemon: &OwnedFd) -> HeldDescriptors {
 }
 
 /// Holds the descriptors after a daemon has ended, and returns the connection of the next daemon, or `None` if none
-/// comes in time. The VXLAN sockets and the data directory's `lock` are held for `UNDERLAY_LINGER`, since daemons of
-/// earlier versions wait for that lock. The containers' TAPs and DNS sockets are held for `CONTAINER_LINGER`.
-fn await_next_daemon(
-    listener: BorrowedFd<'_>,
-    file: &SocketFile,
-    lock: &Path,
-    held: &mut HeldDescriptors,
-) -> Option<OwnedFd> {
+/// comes in time. The VXLAN sockets are held for `UNDERLAY_LINGER`, and all others for `CONTAINER_LINGER`.
+fn await_next_daemon(listener: BorrowedFd<'_>, file: &SocketFile, held: &mut HeldDescriptors) -> Option<OwnedFd> {
     let ended = Instant::now();
-    let mut deadline = ended + CONTAINER_LINGER;
 
     // Without the socket's file, as after `rm -r` of the data directory, no daemon can find this process.
-    while !held.is_empty() && Instant::now() < deadline && file.is_in_place() {
+    while !held.is_empty() && ended.elapsed() < CONTAINER_LINGER && file.is_in_place() {
         // This blocks for a moment, so the loop does not spin.
         if let Some(next) = accept_live(listener) {
             return Some(next);
         }
-        if ended.elapsed() < UNDERLAY_LINGER {
-            continue;
-        }
-
-        // Close the VXLAN sockets before the lock, so that a daemon that gets the lock can bind the port.
-        held.retain(|key, _| !key.is_underlay());
-        held.remove(&FdKey::LOCK);
-
-        // A daemon has taken the lock without connecting. If it is of version 0.1, it never will, and deletes the
-        // interfaces that stay open here. So give up soon.
-        if is_locked(lock) {
-            deadline = deadline.min(Instant::now() + EARLIER_VERSION_LINGER);
+        if ended.elapsed() >= UNDERLAY_LINGER {
+            held.retain(|key, _| !key.is_underlay());
         }
     }
-
-    // Close all but the lock, so that here too no daemon gets it while a port is still bound.
-    held.retain(|key, _| *key == FdKey::LOCK);
     None
 }
 
@@ -153,10 +122,4 @@ fn accept_live(listener: BorrowedFd<'_>) -> Option<OwnedFd> {
     }
     // The next daemon sends nothing, so only the end of the connection can be read.
     accept_own(listener).ok().filter(|daemon| !is_readable(daemon, PollTimeout::ZERO))
-}
-
-fn is_locked(path: &Path) -> bool {
-    // A confined daemon can have put anything there.
-    let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
-    file.is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
 }

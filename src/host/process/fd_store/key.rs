@@ -7,12 +7,12 @@ pub(super) const FD_KEY_LEN: usize = size_of::<Id>();
 
 /// Where the kind stands in a key that is no endpoint's id. Only zeros come before it.
 const KIND_OFFSET: usize = 14;
-const LOCK_KIND: u8 = 0;
+// Kind 0 is taken: a holder of 0.10 has the data directory's lock under it, and never passes that on.
 const UNDERLAY_KIND: u8 = 1;
 const DNS_KIND: u8 = 2;
 
 /// A TAP's key is its endpoint's id, which is random. Any other key has 14 zeros, a kind, an index, and a network
-/// namespace's device and inode. Versions before 0.5 take it for an endpoint that they do not have.
+/// namespace's device and inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FdKey(pub(super) [u8; FD_KEY_LEN]);
 
@@ -33,9 +33,6 @@ impl DnsFd {
 }
 
 impl FdKey {
-    /// The data directory's lock, which the holder never passes on.
-    pub(super) const LOCK: FdKey = FdKey::of(LOCK_KIND, 0, NamespaceId { dev: 0, ino: 0 });
-
     pub(crate) fn tap(endpoint: &Id) -> FdKey {
         FdKey(endpoint.0)
     }
@@ -50,7 +47,7 @@ impl FdKey {
         FdKey::of(DNS_KIND, descriptor as u8, sandbox)
     }
 
-    const fn of(kind: u8, index: u8, namespace: NamespaceId) -> FdKey {
+    fn of(kind: u8, index: u8, namespace: NamespaceId) -> FdKey {
         let mut key = [0; FD_KEY_LEN];
         key[KIND_OFFSET] = kind;
         key[KIND_OFFSET + 1] = index;

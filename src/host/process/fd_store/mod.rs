@@ -2,8 +2,8 @@
 //! restarts. Frames and queries then wait in the kernel, and no interface loses its carrier.
 //!
 //! Each daemon starts a *holder*, `vxmesh hold`, and gives it a copy of each descriptor at once, so that these also
-//! survive a crash. The holder passes them to the next daemon, and exits. systemd's own store would not do: it would
-//! keep the VXLAN port from a version that does not know of it, and not every host has systemd.
+//! survive a crash. The holder passes them to the next daemon, and exits. systemd's own store would not do, since
+//! not every host has systemd.
 //!
 //! The daemon replaces a holder that ends or hangs. For that, it remembers all that the holder has. It shares
 //! these descriptors with their users, since duplicates would count against RLIMIT_NOFILE.
@@ -49,7 +49,7 @@ pub(crate) const FD_STORE_SOCKET: &str = "interfaces.sock";
 const HOLDER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Daemons that were refused the data directory stay in the backlog until the running one ends.
 const HOLDER_BACKLOG: i32 = 16;
-/// How long a new daemon waits for the holder to unlock the data directory, before it polls the lock.
+/// How long a new daemon waits for a holder of 0.10 to unlock the data directory, before it polls the lock.
 const HOLDER_WAKEUP_TIMEOUT_MS: u16 = 10;
 
 /// A connection to the holder of the previous daemon.
@@ -57,8 +57,8 @@ const HOLDER_WAKEUP_TIMEOUT_MS: u16 = 10;
 pub(crate) struct PreviousHolder(Socket);
 
 impl PreviousHolder {
-    /// Makes the holder unlock the data directory, if its daemon has ended. Reads nothing, so root may call this before
-    /// `--user` takes effect.
+    /// Call this before locking the data directory: a holder of 0.10 keeps that lock until the next daemon connects.
+    /// Reads nothing, so root may call this before `--user` takes effect.
     pub(crate) fn connect(dir: &Path) -> Option<PreviousHolder> {
         let connection = channel::connect(&dir.join(FD_STORE_SOCKET)).ok()?;
 
@@ -106,11 +106,10 @@ impl FdStore {
         FdStore { inherited: Mutex::new(inherited), ..FdStore::default() }
     }
 
-    /// Starts the first holder. `lock` is the locked file of the data directory.
-    pub(crate) fn start_holder(&self, dir: &Path, lock: SharedFd) {
+    /// Starts the first holder.
+    pub(crate) fn start_holder(&self, dir: &Path) {
         // After an error, `supervise_holder` tries again, and reports it.
         locked(&self.kept).holder = self.spawn_holder(dir).ok();
-        self.keep(&[(FdKey::LOCK, lock)]);
     }
 
     /// Replaces a holder that has ended or hangs, and gives the new one all descriptors. Call this once a second.
@@ -232,7 +231,7 @@ impl HolderProcess {
     /// Kills the earlier holder, and spawns one with the listener as its stdin. Returns the first connection.
     pub(crate) fn replace(&self, dir: &Path) -> io::Result<Socket> {
         let mut process = locked(&self.0);
-        // One that hangs would keep the data directory's lock and the VXLAN port from the next daemon.
+        // One that hangs would keep the VXLAN port from the next daemon.
         if let Some(mut earlier) = process.take() {
             earlier.kill()?;
             earlier.wait()?;
@@ -272,7 +271,6 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::host::storage::store::LOCK_FILE;
     use vxmesh_controlplane::node::NamespaceId;
 
     /// As [`FdStore::start_holder`], with a thread for the process.
@@ -280,9 +278,6 @@ mod tests {
         let (listener, connection) = listen(dir).unwrap();
         let store = FdStore::default();
         locked(&store.kept).hand_to(connection).unwrap();
-        let lock = File::create(dir.join(LOCK_FILE)).unwrap();
-        lock.lock().unwrap();
-        store.keep(&[(FdKey::LOCK, Arc::new(lock))]);
         (store, thread::spawn(move || hold(listener.as_fd())))
     }
 
@@ -315,7 +310,6 @@ mod tests {
         let next = FdStore::inherit(previous);
         holder.join().unwrap().unwrap();
         assert!(next.claim(FdKey::tap(&endpoint(0))).is_none());
-        assert!(next.claim(FdKey::LOCK).is_none());
         for (number, expected) in inodes.into_iter().enumerate().skip(1) {
             assert_eq!(inode(&next.claim(FdKey::tap(&endpoint(number))).unwrap().into()), expected);
         }
@@ -324,18 +318,17 @@ mod tests {
 
     #[test]
     #[ignore = "takes seconds"]
-    fn an_earlier_version_finds_the_vxlan_port_free_once_it_has_the_lock() {
+    fn without_a_next_daemon_the_holder_frees_the_vxlan_port() {
         let dir = tempfile::tempdir().unwrap();
         let (before, holder) = start(dir.path());
         let receiver = UdpSocket::bind("127.0.81.1:0").unwrap();
         let at = receiver.local_addr().unwrap();
         before.keep(&[(FdKey::underlay(NamespaceId { dev: 1, ino: 2 }, 0), Arc::new(receiver))]);
-        before.keep(&[(FdKey::tap(&endpoint(1)), Arc::new(tempfile::tempfile().unwrap()))]);
         drop(before);
 
-        let lock = File::open(dir.path().join(LOCK_FILE)).unwrap();
-        lock.lock().unwrap();
-        UdpSocket::bind(at).unwrap();
+        let ended = Instant::now();
         holder.join().unwrap().unwrap();
+        assert!(ended.elapsed() < Duration::from_secs(5), "only TAPs and DNS sockets are held for longer");
+        UdpSocket::bind(at).unwrap();
     }
 }
