@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use vxmesh_controlplane::tables::{Id, SERVICE_LABEL};
+use vxmesh_controlplane::tables::Id;
 
 use super::ids::ContainerId;
 use super::list_schedule::EVENT_SETTLING_TIME;
@@ -44,7 +44,7 @@ pub(super) struct ContainerRecord {
     pub(super) networks_poll: NetworksPoll,
     /// The keys of the settings and the service among its labels that are its image's, once the image has been read.
     pub(super) image_labels: Option<BTreeSet<String>>,
-    /// Whether an earlier daemon has found that its label `vxmesh.service` is not its image's.
+    /// Whether [`StoredLabels::own_service_labels`] lists it.
     pub(super) has_own_service_label: bool,
     /// Whether its state as a backend can change without an event: see [`super::backend_health`].
     pub(super) is_polled_backend: bool,
@@ -128,12 +128,6 @@ impl NetworksPoll {
     }
 }
 
-impl ContainerRecord {
-    fn image_is_known_to_lack_service_label(&self) -> bool {
-        self.has_own_service_label || self.image_labels.as_ref().is_some_and(|keys| !keys.contains(SERVICE_LABEL))
-    }
-}
-
 impl ContainerKind {
     /// `None` unless the container is plain.
     pub(super) fn plain_networks(&self) -> Option<&BTreeSet<String>> {
@@ -180,8 +174,8 @@ impl DockerContainers {
             if record.reader_label == ReaderLabel::Own {
                 stored.api_readers.insert(id.to_string());
             }
-            // For a downgrade: once an image is gone, 0.8 trusts a container's service label only if it is listed here.
-            if record.image_is_known_to_lack_service_label() {
+            // For a container from 0.8 whose image is gone, nothing else tells that the label is its own.
+            if record.has_own_service_label {
                 stored.own_service_labels.insert(id.to_string());
             }
         }

@@ -17,7 +17,7 @@ use crate::host::storage::store::ENGINE_STATE;
 const LABELLED_NETWORKS_KEY: &str = "labelled_networks";
 const OWN_SERVICE_LABELS_KEY: &str = "own_service_labels";
 const API_READERS_KEY: &str = "api_readers";
-/// These two are followed by a container's id. Each value of the table must be a set of texts, or 0.8 cannot read it.
+/// These two are followed by a container's id. Each value of the table must be a set of texts: all rows are read as such.
 const PLAIN_CONTAINER_PREFIX: &str = "plain/";
 const IMAGE_LABELS_PREFIX: &str = "image_labels/";
 
@@ -26,7 +26,8 @@ const IMAGE_LABELS_PREFIX: &str = "image_labels/";
 pub(crate) struct StoredLabels {
     /// The engine's networks on which containers have settings among their labels, or are stopped with rules.
     pub(crate) networks: BTreeSet<String>,
-    /// The ids of containers that have no label `vxmesh.service` from their image. 0.8 has only this list.
+    /// The ids of containers that have no label `vxmesh.service` from their image. A state of 0.8 has this in
+    /// place of `image_labels`. No container is added.
     pub(crate) own_service_labels: BTreeSet<String>,
     /// The containers on our networks whose labels and options ask for no settings and no service, by id, each with the
     /// networks that it had when it was last inspected.
