@@ -4,16 +4,14 @@
 //! all: a client falls back to its other family after a refusal, but not after a connection that is accepted and then
 //! reset.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::plan::{IngressTarget, OtherFamilyLimits};
 use vxmesh_datapath::core::policy::{Direction, EndpointPolicy, OtherFamilyClients, is_public};
 
 use super::owner::PortPublisher;
 use super::sockets::{InterfaceAddress, ListenSocket, PortClosedReason, PublishedPortState};
-use crate::tables::{Bind, EndpointRecord, Id, NetworkRecord, Protocol, PublishMode, Published, Tables};
+use crate::tables::{Bind, EndpointRecord, NetworkRecord, Protocol, PublishMode, Published, Tables};
 
 /// An address to which an owner's ports of one mode can lead, with the rules of the containers behind it.
 struct RuledDestination {
@@ -43,22 +41,6 @@ impl Tables {
             }
         }
         limits
-    }
-
-    /// The services and endpoints whose rules close a socket on some host, each with the family of that socket.
-    pub fn closed_families(&self) -> BTreeSet<(IpFamily, Id)> {
-        let mut closed = BTreeSet::new();
-        for owner in self.publishers() {
-            let Some(network) = self.ingress_network_of(owner) else { continue };
-            for destination in self.ruled_destinations(owner, network) {
-                if !self.serves_other_family(owner, network, &destination)
-                    && destination.ports(owner).any(|port| destination.closes_a_socket(owner, port))
-                {
-                    closed.insert((IpFamily::of(destination.ip).other(), *owner.id()));
-                }
-            }
-        }
-        closed
     }
 
     /// Says why a client outside cannot reach a container's port, although the rules may allow its address: they have
@@ -195,15 +177,6 @@ impl RuledDestination {
             None => false,
         };
         if clients == OtherFamilyClients::Private && !may_be_private { OtherFamilyClients::Loopback } else { clients }
-    }
-
-    /// Whether `port` may lose a socket on some host.
-    fn closes_a_socket(&self, owner: PortPublisher<'_>, port: &Published) -> bool {
-        let clients = self.clients(owner, port);
-        match port.bind {
-            Some(Bind::Address(ip)) => ip.is_ipv4() != self.ip.is_ipv4() && !may_listen_at(ip, clients),
-            _ => clients != OtherFamilyClients::All,
-        }
     }
 }
 

@@ -1,6 +1,5 @@
 //! Published ports whose containers have ingress rules, and lack an address family.
 
-use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::policy::Subject;
 use vxmesh_datapath::wire::frame::protocol::TCP;
 
@@ -80,16 +79,15 @@ fn one_backend_closes_a_family_until_another_has_it() {
         tables.port_closed_to_family(tables.get_endpoint(&id(9)).unwrap(), ip("2001:db8::7"), TCP, 80).is_some()
     };
     assert_eq!(open_at(&mut tables, &own()), "0.0.0.0 ::");
-    assert!(tables.closed_families().is_empty() && !is_closed_to_check(&tables));
+    assert!(!is_closed_to_check(&tables));
 
     add_backend(&mut tables, 8, &["10.1.0.8"], Some("deny ingress internet"));
     assert_eq!(open_at(&mut tables, &own()), "0.0.0.0 ::1");
-    assert_eq!(tables.closed_families(), [(IpFamily::V6, id(2))].into());
     assert!(is_closed_to_check(&tables));
 
     add_backend(&mut tables, 7, &["10.1.0.7", "fd00::7"], None);
     assert_eq!(open_at(&mut tables, &own()), "0.0.0.0 ::");
-    assert!(tables.closed_families().is_empty() && !is_closed_to_check(&tables));
+    assert!(!is_closed_to_check(&tables));
 }
 
 #[test]

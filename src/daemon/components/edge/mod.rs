@@ -198,7 +198,7 @@ impl EdgeSupervisor {
     /// The notes of `status` on clients of an address family that containers lack.
     pub(in crate::daemon) fn other_family_notes(&self) -> Vec<String> {
         let ports = locked(&self.last_status).other_family.clone();
-        ports.notes(&self.shared.lock().node)
+        ports.notes(&self.shared.lock().node.tables)
     }
 
     /// Reads from the tables where each published port should be open. Also returns the *suspended* UDP ports, which

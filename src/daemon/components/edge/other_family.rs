@@ -4,11 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{Id, ListenSocket, PortRange, Published, PublishedPortState, Tables, listed};
 use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::policy::is_public;
-use vxmesh_datapath::core::release::Release;
 
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::policy_view::closed_to;
@@ -81,12 +79,12 @@ impl OtherFamilyPorts {
         problems
     }
 
-    pub(super) fn notes(&self, node: &NodeState) -> Vec<String> {
+    pub(super) fn notes(&self, tables: &Tables) -> Vec<String> {
         let mut notes = Vec::new();
         for (family, owners) in &self.half_closed {
             notes.push(format!(
                 "the published ports of {} are {}: to admit them, use a dual-stack network",
-                names_of(&node.tables, owners),
+                names_of(tables, owners),
                 closed_to(*family)
             ));
         }
@@ -96,35 +94,11 @@ impl OtherFamilyPorts {
             notes.push(format!(
                 "{family} clients of {} all appear as the network's gateway, whose private address a server may trust: \
                  publish {any_address}:PORT, or use a dual-stack network",
-                names_of(&node.tables, owners)
+                names_of(tables, owners)
             ));
         }
-
-        notes.extend(note_on_old_members(node));
         notes
     }
-}
-
-/// Names the members that still listen in a family which rules close. That is no problem of this host, and whether
-/// those members have such clients is unknown here. A rolling upgrade that stops at a problem would keep them open.
-fn note_on_old_members(node: &NodeState) -> Option<String> {
-    let old_members = node.members_before(Release::WITH_CLOSED_FAMILIES);
-    if old_members.is_empty() {
-        return None;
-    }
-
-    let closed = node.tables.closed_families();
-    let families = closed.iter().map(|(family, _)| family.to_string()).into_set();
-    let owners = closed.iter().map(|(_, owner)| *owner).into_set();
-    (!closed.is_empty()).then(|| {
-        format!(
-            "on {}, {} clients of published ports can get past the ingress rules of {}: upgrade to vxmesh {} there",
-            listed(old_members),
-            Vec::from_iter(families).join(" and "),
-            names_of(&node.tables, &owners),
-            Release::WITH_CLOSED_FAMILIES
-        )
-    })
 }
 
 fn names_of(tables: &Tables, owners: &BTreeSet<Id>) -> String {

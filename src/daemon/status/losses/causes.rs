@@ -77,8 +77,8 @@ impl CounterSample<'_> {
             // The destination does not exist, or no longer.
             NoEndpoint | UnknownNeighbour | UnknownUnicast | NoRoute | HostUnreachable | NoFlow | BackendGone
             | NotHere | PeerSilent => return None,
-            // The drop is a signal that the sender acts on (ICMP, congestion, a port in use), or hits only a probe.
-            TimeExceeded | TooBig | Congestion | PortInUse | VerifyRate => return None,
+            // The drop is a signal that the sender acts on (ICMP, a port in use), or hits only a probe.
+            TimeExceeded | TooBig | PortInUse | VerifyRate => return None,
             // `service::view`, `edge` and `seal::view` report these, and name the service, container or network.
             NoBackend | EdgeFull | ClearLeaving => return None,
             // On a full uplink each sender still gets its share, and `status` shows a note instead.

@@ -136,8 +136,6 @@ reasons! {
     SpoofedIp = "spoofed-ip",
     /// A unicast frame from a VTEP to a MAC that is not on this host.
     NotHere = "not-here",
-    /// Only up to version 0.5: an ECN congestion mark (CE) on the outer header of a packet that is not ECN-capable.
-    Congestion = "congestion",
     /// `network verify` probes that exceed their rate limit.
     VerifyRate = "verify-rate",
     // Sealed datagrams and handshakes.
