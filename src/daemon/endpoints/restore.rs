@@ -19,7 +19,7 @@ use crate::daemon::monitor::supervisor::Job;
 use crate::daemon::shared::state::DaemonState;
 use crate::host::error::Error;
 use crate::host::process::fd_store::FdKey;
-use crate::host::sandbox::interface::{OpenedTap, adjust, reopen};
+use crate::host::sandbox::interface::{OpenedTap, adjust, delete_interface, reopen};
 use crate::host::sandbox::netns;
 
 pub(super) const MAX_RESTORE_THREADS: usize = 16;
@@ -62,6 +62,20 @@ impl Control {
             self.await_edge();
         }
         resumed
+    }
+
+    /// Gives followed containers the labels, rules and rates that only the table `followed_policy` has. Call this before
+    /// [`Control::restore_taps`], so that no frame passes without them.
+    pub(in crate::daemon) fn migrate_followed_policies(&self) -> Result<(), Error> {
+        self.reattacher.merge_policy_copies(|id, labels, rules, rate| {
+            let Err(e) = self.apply_labels(id, labels, rules, rate) else { return };
+
+            // The container must not run without its rules. The reattacher tries again, and `status` says why it fails.
+            let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return };
+            tracing::warn!(endpoint = endpoint.name, "released: cannot restore its rules: {e}");
+            delete_interface(&attachment, &endpoint, None);
+            self.forget(&endpoint);
+        })
     }
 
     /// Restores the containers' DNS sockets, and updates the interfaces of the `resumed` TAPs. Blocks, in each

@@ -36,7 +36,7 @@ impl Control {
 
     /// Stores the labels and rules with which followed containers will return.
     pub(in crate::daemon) fn keep_followed_policies(&self) -> Result<(), Error> {
-        self.reattacher.keep_policies(|id, labels, rules, rate| self.apply_labels(id, labels, rules, rate))
+        self.reattacher.keep_policies()
     }
 
     /// Keeps the rules of followed containers, and reattaches those that have restarted.

@@ -271,7 +271,7 @@ async fn start_dns_and_forwarding(control: &Arc<Control>) -> Result<Vec<ResumedT
     // The restore runs on another thread, so that this one can answer the DNS queries of the first containers while
     // the others are restored.
     let restoring = control.clone();
-    blocking(move || Ok(resume_traffic(&restoring))).await
+    blocking(move || resume_traffic(&restoring)).await
 }
 
 /// Starts to talk to the other members. Returns the gossip driver's task.
@@ -443,15 +443,16 @@ fn start_dataplane(
 }
 
 /// Restores the stored endpoints and their connections, and lets the data plane forward. Blocks.
-fn resume_traffic(control: &Arc<Control>) -> Vec<ResumedTap> {
+fn resume_traffic(control: &Arc<Control>) -> Result<Vec<ResumedTap>, Error> {
     restore_flows(control);
     let saved = flows::restore_connections(&control.dataplane, &control.options.data_dir);
+    control.migrate_followed_policies()?;
     // After an error, the job tries again.
     let _ = control.keep_followed_policies();
 
     let resumed = control.restore_taps();
     control.mark_unsaved_connections(&saved);
-    resumed
+    Ok(resumed)
 }
 
 /// Restores the previous daemon's conntrack entries, each into its client's shard.

@@ -49,7 +49,7 @@ pub(crate) const ENGINE_NETWORK_SETTINGS: StoreTable = TableDefinition::new("eng
 pub(crate) const ENGINE_STATE: StoreTable = TableDefinition::new("engine_state");
 /// Containers whose endpoints come back after a restart, by the last endpoint's id.
 pub const FOLLOWED: StoreTable = TableDefinition::new("followed");
-/// A copy of each record of [`FOLLOWED`] that has labels, rules or a rate, which version 0.2 drops from it.
+/// The copies that 0.4 to 0.10 keep of records of [`FOLLOWED`]. A daemon merges them at its start, and writes none.
 pub(crate) const FOLLOWED_POLICY: StoreTable = TableDefinition::new("followed_policy");
 /// [`DepartedEndpoint`](vxmesh_controlplane::node::DepartedEndpoint) by endpoint id.
 pub(crate) const DEPARTED: StoreTable = TableDefinition::new("departed");
@@ -64,13 +64,12 @@ pub const NODE: StoreTable = TableDefinition::new("node");
 /// The format of the state, under `state`, the first version that reads the format, under `reader`, and the number of
 /// the last commit, under `commit`.
 ///
-/// The format rises only when something is written that earlier versions cannot read. Until then, a host can
-/// go back to an earlier version.
+/// A later version writes `reader` if it raises the format, so that this one can say what to run.
 const FORMATS_TABLE: StoreTable = TableDefinition::new("formats");
-/// The format that version 0.1 reads.
-const FIRST_FORMAT: u8 = 2;
-/// The format of a state with extensions.
-const FORMAT_WITH_EXTENSIONS: u8 = 3;
+/// The format that is written. Its entries may be extensions.
+const STATE_FORMAT: u8 = 3;
+/// The same without extensions, as 0.1 to 0.10 begin a state. Only its number changes when it is opened.
+const FORMAT_WITHOUT_EXTENSIONS: u8 = 2;
 
 /// The thread that opens the database. redb may panic over a damaged file, and such a panic becomes
 /// an error.
@@ -149,13 +148,13 @@ impl Store {
         Some(u64::from_le_bytes(bytes))
     }
 
-    /// Creates the missing tables and checks the format, in one commit. Returns the number of the commit before it.
+    /// Creates the missing tables and upgrades the format, in one commit. Returns the number of the commit before it.
     fn prepare_tables(&self, dir: &Path) -> Result<u64, Error> {
         let mut previous_commit = 0;
         self.commit(|changes| {
             changes.create_tables()?;
             previous_commit = changes.commit_number()?;
-            changes.check_format(dir)
+            changes.upgrade_format(dir)
         })?;
         Ok(previous_commit)
     }
@@ -281,38 +280,27 @@ impl StoreTransaction<'_> {
         Ok(())
     }
 
-    /// Of the last commit by a version that counts them.
+    /// Of the last commit. 0 for a state without a number.
     fn commit_number(&self) -> Result<u64, Error> {
         let formats = self.0.open_table(FORMATS_TABLE).map_err(write_error)?;
         let number = formats.get("commit").map_err(read_error)?;
         Ok(number.and_then(|number| serde_json::from_slice(number.value()).ok()).unwrap_or_default())
     }
 
-    /// Fails if this version cannot read the state. Notes the format of a new state.
-    fn check_format(&self, dir: &Path) -> Result<(), Error> {
+    /// Fails if this version cannot read the state. Otherwise notes that it has [`STATE_FORMAT`] from now on.
+    fn upgrade_format(&self, dir: &Path) -> Result<(), Error> {
         let is_new = self.0.open_table(NODE).map_err(write_error)?.is_empty().map_err(read_error)?;
         let mut formats = self.0.open_table(FORMATS_TABLE).map_err(write_error)?;
         let format = formats.get("state").map_err(read_error)?;
-        if format.is_some_and(|f| matches!(f.value(), [FIRST_FORMAT..=FORMAT_WITH_EXTENSIONS])) {
-            return Ok(());
-        }
-        if !is_new {
+        let is_known =
+            format.is_some_and(|format| matches!(format.value(), [FORMAT_WITHOUT_EXTENSIONS | STATE_FORMAT]));
+        if !is_known && !is_new {
             let reader = formats.get("reader").map_err(read_error)?;
             let reader = reader.map(|reader| String::from_utf8_lossy(reader.value()).into_owned());
             return Err(unknown_format(dir, reader));
         }
-        formats.insert("state", &[FIRST_FORMAT][..]).map_err(write_error)?;
-        Ok(())
-    }
 
-    /// Notes that earlier versions than `reader` cannot read the state any more.
-    fn raise_format(&self, format: u8, reader: &str) -> Result<(), Error> {
-        let mut formats = self.0.open_table(FORMATS_TABLE).map_err(write_error)?;
-        let present = formats.get("state").map_err(read_error)?.map(|format| format.value().to_vec());
-        if present.is_none_or(|present| present < vec![format]) {
-            formats.insert("state", &[format][..]).map_err(write_error)?;
-            formats.insert("reader", reader.as_bytes()).map_err(write_error)?;
-        }
+        formats.insert("state", &[STATE_FORMAT][..]).map_err(write_error)?;
         Ok(())
     }
 
@@ -340,9 +328,6 @@ impl StoreTransaction<'_> {
     }
 
     pub fn put_entry(&self, entry: &SignedEntry) -> Result<(), Error> {
-        if let EntryKey::Extension(_) = entry.key {
-            self.raise_format(FORMAT_WITH_EXTENSIONS, "0.2")?;
-        }
         let key = postcard::to_vec(&entry.key).map_err(write_error)?;
         let value = postcard::to_vec(entry).map_err(write_error)?;
         let mut table = self.0.open_table(ENTRIES).map_err(write_error)?;
@@ -551,7 +536,7 @@ fn lock_soon(file: &File) -> Result<(), TryLockError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use vxmesh_controlplane::cluster::entry::{ClusterSecret, EntryBody, EntryVersion, ExtensionKey, Realm};
+    use vxmesh_controlplane::cluster::entry::EntryVersion;
     use vxmesh_controlplane::cluster::secret::identity::NodeIdentity;
 
     #[test]
@@ -576,44 +561,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         store.commit(|c| c.put(NODE, "identity", &1)).unwrap();
-        store.commit(|c| c.raise_format(FORMAT_WITH_EXTENSIONS + 1, "7.5")).unwrap();
+        let raise_format = |changes: &StoreTransaction<'_>| {
+            let mut formats = changes.0.open_table(FORMATS_TABLE).unwrap();
+            formats.insert("state", &[STATE_FORMAT + 1][..]).unwrap();
+            formats.insert("reader", &b"7.5"[..]).unwrap();
+            Ok(())
+        };
+        store.commit(raise_format).unwrap();
         drop(store);
         let message = Store::open(dir.path()).unwrap_err().to_string();
         assert!(message.contains("run vxmesh 7.5 or later, or move"), "{message}");
-    }
-
-    #[test]
-    fn earlier_versions_can_read_the_state_until_it_has_an_extension() {
-        let dir = tempfile::tempdir().unwrap();
-        let identity = NodeIdentity::from_seed(&[1; 32]);
-        let format = |store: &Store| {
-            let mut format = Vec::new();
-            store
-                .commit(|c| {
-                    let formats = c.0.open_table(FORMATS_TABLE).map_err(read_error)?;
-                    let value = formats.get("state").map_err(read_error)?;
-                    format = value.map(|value| value.value().to_vec()).unwrap_or_default();
-                    Ok(())
-                })
-                .unwrap();
-            format
-        };
-        let put = |store: &Store, key, body| {
-            let entry = identity.sign_entry(key, EntryVersion(1), Some(body));
-            store.commit(|c| c.put_entry(&entry)).unwrap();
-        };
-        let store = Store::open(dir.path()).unwrap();
-        store.commit(|c| c.put(NODE, "identity", &1)).unwrap();
-        put(&store, EntryKey::Token, EntryBody::Secret(ClusterSecret([1; 32])));
-        assert_eq!(format(&store), [FIRST_FORMAT]);
-        let (realm, id) = (Realm::Cluster, Id::FIRST);
-        let extension = ExtensionKey { owner: None, realm, kind: 9, id };
-        put(&store, EntryKey::Extension(extension), EntryBody::Extension(vec![1, 2]));
-        assert_eq!(format(&store), [FORMAT_WITH_EXTENSIONS]);
-        drop(store);
-        let store = Store::open(dir.path()).unwrap();
-        assert_eq!(store.entries().unwrap().len(), 2);
-        assert_eq!(format(&store), [FORMAT_WITH_EXTENSIONS], "it never falls");
     }
 
     #[test]
@@ -686,7 +643,6 @@ mod tests {
         drop(Store::open(&state).unwrap());
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(&state), 0o700);
-        // As an earlier version made it.
         fs::set_permissions(state.join("lock"), fs::Permissions::from_mode(0o644)).unwrap();
         drop(Store::open(&state).unwrap());
         for file in ["state.redb", "lock", "last-commit"] {

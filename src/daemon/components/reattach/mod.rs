@@ -3,6 +3,7 @@
 //! When the container stops, its endpoint is released like any other. This module stores the attach request, and a
 //! job replays it once the container is back. Meanwhile its addresses stay reserved on this node.
 
+mod migration;
 mod policy;
 mod record;
 
@@ -21,7 +22,7 @@ use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::state::{DaemonShared, DaemonState, locked};
 use crate::host::error::Error;
 use crate::host::sandbox::restarted;
-use crate::host::storage::store::{self, StoreTransaction};
+use crate::host::storage::store;
 
 /// How long after the daemon's start a container waits for any peer to answer. All of them may be down.
 const FIRST_PEER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,25 +41,8 @@ pub(in crate::daemon) struct Reattacher {
 
 impl Reattacher {
     /// Loads the stored records of the containers that are reattached when they restart (`attach --follow`).
-    ///
-    /// A record's *policy* (its labels, rules and rate limit) must survive a downgrade to version 0.2, which drops
-    /// these fields. So a second table has a copy of each record with a policy. This restores lost policies from those
-    /// copies, and brings the copies up to date.
     pub(in crate::daemon) fn open(shared: Arc<DaemonShared>) -> Result<Reattacher, Error> {
-        let mut all = records_by_id(shared.store.all(store::FOLLOWED)?);
-        let copies = records_by_id(shared.store.all(store::FOLLOWED_POLICY)?);
-
-        // Every record that has a policy gets a fresh copy.
-        let mut outdated: Vec<Id> = all.iter().filter(|(_, record)| record.has_policy()).map(|(id, _)| *id).collect();
-        for (id, copy) in copies {
-            // A copy that has restored a policy stays until the new endpoint has that policy too.
-            let has_restored = restore_policy(&mut all, id, copy);
-            if !has_restored {
-                outdated.push(id);
-            }
-        }
-
-        rewrite_policy_copies(&shared, &all, &outdated)?;
+        let all = records_by_id(shared.store.all(store::FOLLOWED)?);
         Ok(Reattacher { all: Mutex::new(all), writing: Mutex::default(), shared })
     }
 
@@ -92,16 +76,15 @@ impl Reattacher {
         let followed = ReattachRecord::new(api::AttachWithPolicy { endpoint: request, ..whole }, cgroup);
 
         let _turn = locked(&self.writing);
-        let replaced = predecessor.and_then(|id| Some((id, locked(&self.all).get(&id)?.copied_from)));
-        if predecessor.is_some() && replaced.is_none() {
+        if predecessor.is_some_and(|id| !self.is_followed(&id)) {
             return Err(Error::conflict(format!("{} was detached while it was restarting", endpoint.name)));
         }
 
         self.shared.store.commit(|changes| {
-            if let Some((id, earlier)) = replaced {
-                write_record(changes, &id, None, earlier)?;
+            if let Some(id) = predecessor {
+                changes.delete(store::FOLLOWED, &id.to_string())?;
             }
-            write_record(changes, &endpoint.id, Some(&followed), None)
+            changes.set(store::FOLLOWED, &endpoint.id, Some(&followed))
         })?;
 
         let mut all = locked(&self.all);
@@ -115,34 +98,36 @@ impl Reattacher {
     /// Changes a record, if it exists. The new labels and rules count even if the disk refuses them.
     fn update(&self, id: &Id, change: impl FnOnce(&mut ReattachRecord)) -> Result<(), Error> {
         let _turn = locked(&self.writing);
-        let (before, followed) = {
+        let followed = {
             let mut all = locked(&self.all);
             let Some(known) = all.get_mut(id) else { return Ok(()) };
             let before = known.clone();
             change(known);
 
             let is_same = before.labels == known.labels && before.rules == known.rules;
-            if is_same && before.copied_from.is_none() && !before.is_unsaved {
+            if is_same && !before.is_unsaved {
                 return Ok(());
             }
 
             // Once the container has ended, only this record has its rules. If the deletion of its endpoint reached the
             // disk without the record, the next daemon would reattach the container open.
             self.shared.store.stage(store::FOLLOWED, id, &*known)?;
-            (before, known.clone())
+            known.clone()
         };
 
-        let obsolete_copy = if followed.copied_from.is_none() { before.copied_from } else { None };
-        let stored = self.shared.store.commit(|changes| write_record(changes, id, Some(&followed), obsolete_copy));
+        let stored = self.shared.store.commit(|changes| changes.set(store::FOLLOWED, id, Some(&followed)));
         locked(&self.all).entry(*id).and_modify(|known| known.is_unsaved = stored.is_err());
         stored
     }
 
     /// Forgets a container, if it was followed.
     pub(in crate::daemon) fn forget(&self, id: &Id) -> Result<(), Error> {
-        let Some(earlier) = locked(&self.all).get(id).map(|known| known.copied_from) else { return Ok(()) };
+        if !self.is_followed(id) {
+            return Ok(());
+        }
+
         let _turn = locked(&self.writing);
-        self.shared.store.commit(|changes| write_record(changes, id, None, earlier))?;
+        self.shared.store.commit(|changes| changes.delete(store::FOLLOWED, &id.to_string()))?;
         let followed = locked(&self.all).remove(id);
         if let Some(followed) = followed {
             self.set_reserved(&followed, false);
@@ -172,10 +157,7 @@ impl Reattacher {
         let refused = all.values().filter_map(|followed| {
             let name = followed.request.name.as_deref().unwrap_or_default();
             let why = followed.refused.as_ref()?;
-            Some(match followed.copied_from {
-                Some(_) => codes::reattach_without_rules(name, why),
-                None => codes::reattach_refused(name, why),
-            })
+            Some(codes::reattach_refused(name, why))
         });
         refused.collect()
     }
@@ -239,53 +221,6 @@ impl Reattacher {
             }
         }
     }
-}
-
-/// Stores or deletes a record, and deletes the copy of an earlier one.
-fn write_record(
-    changes: &StoreTransaction<'_>,
-    id: &Id,
-    followed: Option<&ReattachRecord>,
-    earlier: Option<Id>,
-) -> Result<(), Error> {
-    if let Some(earlier) = earlier {
-        changes.delete(store::FOLLOWED_POLICY, &earlier.to_string())?;
-    }
-    changes.set(store::FOLLOWED_POLICY, id, followed.filter(|followed| followed.has_policy()))?;
-    changes.set(store::FOLLOWED, id, followed)
-}
-
-/// Gives the policy in `copy` back to a container that version 0.2 has reattached without it. That container's record
-/// has a new endpoint id instead of `old_id`, but the same network and name. Returns whether there is such a record.
-fn restore_policy(records: &mut BTreeMap<Id, ReattachRecord>, old_id: Id, copy: ReattachRecord) -> bool {
-    let Some(container) = copy.identity().filter(|_| !records.contains_key(&old_id)) else { return false };
-    let heir = records.values_mut().find(|record| record.is_for(container) && !record.has_policy());
-    // Without such a record, version 0.2 has forgotten the container.
-    let Some(heir) = heir else { return false };
-
-    heir.labels = copy.labels;
-    heir.rules = copy.rules;
-    heir.rate = copy.rate;
-    heir.copied_from = Some(old_id);
-    true
-}
-
-/// For each of `ids`, stores a copy of its record if that has a policy, and otherwise deletes the copy.
-fn rewrite_policy_copies(
-    shared: &DaemonShared,
-    records: &BTreeMap<Id, ReattachRecord>,
-    ids: &[Id],
-) -> Result<(), Error> {
-    if ids.is_empty() {
-        return Ok(());
-    }
-    shared.store.commit(|changes| {
-        for id in ids {
-            let copy = records.get(id).filter(|record| record.has_policy());
-            changes.set(store::FOLLOWED_POLICY, id, copy)?;
-        }
-        Ok(())
-    })
 }
 
 fn records_by_id(rows: Vec<(String, (Id, ReattachRecord))>) -> BTreeMap<Id, ReattachRecord> {

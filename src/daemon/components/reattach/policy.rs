@@ -2,32 +2,20 @@
 
 use vxmesh_controlplane::node::{DepartedEndpoint, EndpointPolicy, OwnRuleChange};
 use vxmesh_controlplane::tables::Id;
-use vxmesh_datapath::core::policy::{Labels, RuleSpec, Subject};
+use vxmesh_datapath::core::policy::Subject;
 
 use super::Reattacher;
-use crate::api::{self, Bandwidth};
+use crate::api;
 use crate::daemon::shared::state::{DaemonState, locked};
 use crate::host::error::{Error, failed};
 
 impl Reattacher {
-    /// Stores the labels and rules that have changed. An endpoint that version 0.2 has reattached lacks its own: it
-    /// gets them back by `apply_labels`, and nothing is stored of it until then.
-    pub(in crate::daemon) fn keep_policies(
-        &self,
-        apply_labels: impl Fn(&Id, Labels, &[RuleSpec], Bandwidth) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+    /// Stores the labels and rules that have changed.
+    pub(in crate::daemon) fn keep_policies(&self) -> Result<(), Error> {
         let ids = Vec::from_iter(locked(&self.all).keys().copied());
         let mut kept = Ok(());
         for id in ids {
-            let lacking = locked(&self.all).get(&id).filter(|known| known.copied_from.is_some()).cloned();
-            let Some(followed) = lacking else {
-                kept = kept.and(self.keep_policy(&id));
-                continue;
-            };
-
-            let given = apply_labels(&id, followed.labels.clone(), &followed.rules, followed.rate);
-            let stored = given.and_then(|()| self.update(&id, |known| known.copied_from = None));
-            self.set_refused(&id, stored.err());
+            kept = kept.and(self.keep_policy(&id));
         }
         kept.map_err(failed("cannot save the rules for the container's next start"))
     }
@@ -57,7 +45,7 @@ impl Reattacher {
             let all = locked(&self.all);
             let tables = &state.node.tables;
             let Some(known) = all.get(id) else { return Ok(()) };
-            if tables.get_endpoint(id).is_none() || known.copied_from.is_some() {
+            if tables.get_endpoint(id).is_none() {
                 return Ok(());
             }
 

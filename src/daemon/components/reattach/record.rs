@@ -1,7 +1,6 @@
 //! The reattach record of a container, in memory and on disk.
 //!
-//! [`StoredReattach`] and [`StoredAttachRequest`] are the on-disk format of all versions. Version 0.1 rejects unknown
-//! fields inside the request, but ignores them next to it. Add new fields to [`StoredReattach`], with a default.
+//! [`StoredReattach`] and [`StoredAttachRequest`] are the format on disk. A new field needs a default.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -9,7 +8,6 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use vxmesh_controlplane::node::ContainerIdentity;
-use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::policy::{Labels, Rule, RuleSpec};
 use vxmesh_datapath::wire::mac::Mac;
 
@@ -31,24 +29,12 @@ pub(in crate::daemon) struct ReattachRecord {
     pub(super) seen_rules: Option<Vec<Rule>>,
     /// Whether the disk has refused the last change.
     pub(super) is_unsaved: bool,
-    /// The earlier endpoint whose labels, rules and rate these are, until the present one has them too.
-    pub(super) copied_from: Option<Id>,
 }
 
 impl ReattachRecord {
     pub(super) fn new(whole: api::AttachWithPolicy, cgroup: Option<PathBuf>) -> ReattachRecord {
         let api::AttachWithPolicy { endpoint: request, labels, rules, rate, .. } = whole;
-        ReattachRecord {
-            request,
-            labels,
-            rules,
-            rate,
-            cgroup,
-            refused: None,
-            seen_rules: None,
-            is_unsaved: false,
-            copied_from: None,
-        }
+        ReattachRecord { request, labels, rules, rate, cgroup, refused: None, seen_rules: None, is_unsaved: false }
     }
 
     pub(super) fn has_policy(&self) -> bool {
@@ -81,7 +67,7 @@ struct StoredReattach {
     rate: Bandwidth,
 }
 
-/// The attach request as version 0.1 defined it. Frozen.
+/// The stored part of an attach request. Its fields keep their names, whatever becomes of the API's.
 #[derive(Serialize, Deserialize)]
 struct StoredAttachRequest {
     network: String,
@@ -141,8 +127,6 @@ impl From<StoredReattach> for ReattachRecord {
 }
 
 impl From<ReattachRecord> for StoredReattach {
-    /// Converts a record to its format on disk. Fields that version 0.1 does not know, such as `allowed`, go beside the
-    /// request, since that version rejects them inside it.
     fn from(ReattachRecord { request, labels, rules, rate, cgroup, .. }: ReattachRecord) -> StoredReattach {
         // Without `..`, a new field of the request does not compile until it is stored or ignored here.
         let api::Attach {
@@ -201,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_0_1_reads_what_this_one_writes_and_the_other_way_round() {
+    fn a_stored_record_is_written_as_it_was_read_and_unknown_fields_are_ignored() {
         let text = concat!(
             r#"{"request":{"network":"77b8583d","sandbox":{"netns":"job"},"name":"job","ifname":null,"#,
             r#""ips":["10.0.0.2"],"mac":"02:42:0a:00:00:02","aliases":[],"resolv_conf":null,"#,

@@ -109,8 +109,6 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("endpoint_cut_off", "why", "there is no network \"blue\": `vxmesh network ls` lists them"),
     ("endpoint_namesakes", "other", "Web"),
     ("reattach_refused", "why", "there is no network \"blue\": `vxmesh network ls` lists them"),
-    ("reattach_without_rules", "why", "policy needs vxmesh 0.3 on all hosts in the cluster: upgrade host-b first, or \
-        remove permanently lost hosts with `vxmesh node rm NODE`"),
     ("docker_away", "failure", "Docker's API at /var/run/docker.sock does not answer: Connection refused (os error \
         111)"),
     ("docker_refuses", "failure", "Docker says: The swarm does not have a leader"),

@@ -84,9 +84,6 @@ problems! {
             Do "reattach one of them under a different name";
         Host reattach_refused[endpoint](why) => "endpoint {endpoint} cannot be reattached to its container"
             Why "{why}";
-        Host reattach_without_rules[endpoint](why) =>
-            "endpoint {endpoint} lost its rules while this host ran vxmesh 0.2"
-            Why "{why}";
     }
     "policy" {
         Host rules_missing[subject]() => "the rules of {subject} have not reached this host, or need a newer vxmesh"
