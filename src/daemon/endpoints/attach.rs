@@ -637,7 +637,7 @@ fn check_container_id(id: Option<&str>) -> Result<(), Error> {
     }
 }
 
-/// Only requests are checked: earlier versions have stored origins of any size.
+/// Only requests are checked: a stored origin may have any size.
 fn check_origin(origin: &Origin) -> Result<(), Error> {
     let domain = origin.domain.as_deref().unwrap_or_default();
     for (field, text, max) in [("engine", origin.engine.as_str(), 1024), ("domain", domain, 253)] {

@@ -16,7 +16,7 @@ impl Control {
     /// The first free `ethN` in a namespace, as Docker counts them.
     ///
     /// Like Docker, refuses a second interface on one network: a script that repeats its `attach` must not add one
-    /// each time. The exception is a free eth0, which earlier versions have always given.
+    /// each time. The exception is a free eth0, which is always given.
     pub(super) fn free_ifname(&self, namespace: &Namespace, network: &str) -> Result<String, Error> {
         let (state, network) = self.find_network(network)?;
         let mut taken = BTreeSet::new();

@@ -196,8 +196,8 @@ impl Control {
         // The holder process (the fd store) gets a copy of the descriptor, to keep the TAP open over the next restart.
         self.fd_store.keep_tap(&endpoint.id, &tap);
 
-        // Store the TAP's kind if it has changed. After a downgrade, the daemon takes the descriptor from the fd store,
-        // and treats it as the stored kind.
+        // Store the TAP's kind if it has changed. The next daemon takes the descriptor from the fd store, and needs to
+        // know its kind.
         let stored_kind = self.lock().node.attachments.get(&endpoint.id).map(|attachment| attachment.kind);
         if stored_kind.is_some_and(|kind| kind != tap.kind()) {
             self.change_nowait(|state| {

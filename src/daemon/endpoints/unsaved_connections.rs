@@ -1,5 +1,5 @@
-//! Asks the kernels of containers without rules who has begun their connections. Version 0.3 has not saved that, and
-//! neither has a daemon that was killed. Without it, a container's first egress rule would reset its clients.
+//! Asks the kernels of containers without rules who has begun their connections. A daemon that was killed has not
+//! saved that. Without it, a container's first egress rule would reset its clients.
 //!
 //! Each read of /proc/net/tcp walks the kernel's whole hash table, which adds up to seconds, so neither gossip nor
 //! the API waits for it. A first rule that arrives meanwhile waits for its container, and is not confirmed before it

@@ -11,7 +11,7 @@
 //!
 //! Frames from a TAP with NEEDS_CSUM are partial, and so are [joined](super::coalesce) ones, whose segments were each
 //! checked before, or were partial. RFC 7348 peers send complete frames. Fast TAPs take both states. For plain TAPs and
-//! other hosts, frames are cut and completed, except TCP to nodes of 0.3 or later (`Plan::takes_partial_checksums`).
+//! other hosts, frames are cut and completed, except TCP to other nodes (`Plan::takes_partial_checksums`).
 
 use super::checksum;
 use super::frame::{Net, View, protocol};

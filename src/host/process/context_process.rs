@@ -10,7 +10,7 @@
 //! | --- | --- | --- |
 //! | the first daemon | one byte, with the listener | |
 //! | the process, to each later daemon | one byte, with the listener | the process has stopped accepting clients |
-//! | the daemon | [`ContextSetup`] as JSON | accept clients; a daemon up to 0.5 sends none, and accepts them itself |
+//! | the daemon | [`ContextSetup`] as JSON | accept clients |
 //! | the process | one byte, with a stream | a call: the daemon writes one byte, and then serves HTTP there |
 //! | the daemon | anything else | nothing: the process closes the descriptors |
 //!

@@ -26,7 +26,7 @@ impl EnginePorts {
         Ok(EnginePorts(ports.into_set()))
     }
 
-    /// As strings, because version 0.3 reads each value of this table as a list of them.
+    /// As strings, because each value of this table is read as a list of them.
     pub(crate) fn save(&self, store: &Store) -> Result<(), Error> {
         let texts = self.0.iter().map(|(at, protocol)| format!("{at}/{protocol}")).into_set();
         store.commit(|changes| changes.put(ENGINE_STATE, ENGINE_PORTS_KEY, &texts))

@@ -88,7 +88,7 @@ pub(super) struct SavedFlow {
     pub(super) age: u32,
 }
 
-/// A saved flow, and its ports after NAT. Version 0.1 has no such flows.
+/// A saved flow, and its ports after NAT.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedFlowWithPorts {
     pub(super) saved: SavedFlow,
@@ -96,7 +96,7 @@ pub(super) struct SavedFlowWithPorts {
 }
 
 impl SavedFlowWithPorts {
-    /// Whether version 0.1 knows flows of this kind.
+    /// Whether it belongs into the first section: a call of a virtual IP whose ports NAT leaves unchanged.
     pub(super) fn is_plain(&self) -> bool {
         self.saved.marks & (MARK_DIRECT | MARK_PUBLISHED_PORT) == 0 && self.inner == self.saved.ports
     }

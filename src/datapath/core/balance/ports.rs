@@ -75,7 +75,7 @@ impl Balancer {
     }
 
     /// Tracks a direct TCP connection whose SYN this table has not seen, so that no other flow takes
-    /// its port. It began before `kill -9`, under version 0.1, or before its server joined a service.
+    /// its port. It began before `kill -9`, or before its server joined a service.
     fn pick_up(&mut self, opening: &FlowOrigin, now: Now) -> Option<FlowIndex> {
         let server = SocketAddr::new(opening.called, opening.ports.1);
         let mut flow = ConntrackEntry::new(opening, server, 0, now).of_kind(false, None);

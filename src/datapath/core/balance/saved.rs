@@ -1,12 +1,11 @@
 //! Saves the conntrack table, and restores it in the next daemon.
 //!
-//! The saved bytes are a format number, and then a record for each flow. After [`SECTION_SEPARATOR`] come the
-//! flows that version 0.1 does not know, with their ports for the backend. After a second [`SECTION_SEPARATOR`] come
-//! the switch's return paths, which version 0.2 does not know. Records have ages instead of times,
-//! because the next daemon has another clock. Reading stops at a record that cannot be read, and so
-//! each version takes all that it knows.
+//! The saved bytes are a format number, and then a record for each plain flow. After [`SECTION_SEPARATOR`] come the
+//! other flows, with their ports for the backend. After a second [`SECTION_SEPARATOR`] come the switch's return paths.
+//! Records have ages instead of times, because the next daemon has another clock. Reading stops at a record that cannot
+//! be read, and keeps those before it.
 //!
-//! Return paths have no end mark, so the clients' affinities, which version 0.4 does not know, are found from the end:
+//! Return paths have no end mark, so the clients' affinities are found from the end:
 //! a third separator, their records, the length of these in four bytes, and [`AFFINITY_TRAILER`].
 
 use std::net::IpAddr;
@@ -51,7 +50,7 @@ struct SavedSections<'a> {
 fn read(bytes: &[u8]) -> SavedSections<'_> {
     match bytes.split_first() {
         None => SavedSections::default(),
-        // Version 0.1 writes these records. A later format gets a number and a line of its own.
+        // A later format gets a number and a line of its own.
         Some((1, records)) => read_records(records),
         Some(_) => SavedSections { is_damaged: true, ..SavedSections::default() },
     }
@@ -62,7 +61,7 @@ fn read(bytes: &[u8]) -> SavedSections<'_> {
 fn read_records(mut rest: &[u8]) -> SavedSections<'_> {
     let mut flows = Vec::new();
 
-    // The flows that version 0.1 knows come first. After one separator (`later`) come all other flows, and after a
+    // The plain flows come first. After one separator (`later`) come all other flows, and after a
     // second one the return paths and affinities.
     let mut later = false;
     while !rest.is_empty() {
@@ -108,9 +107,8 @@ fn split_affinities(bytes: &[u8]) -> Option<(&[u8], Vec<SavedAffinity>)> {
 
 /// Encodes flows, return paths and affinities for the next daemon. The result is empty if there is nothing to save.
 ///
-/// That daemon may be of an older version, which stops at the first section that it does not know. So the "plain"
-/// flows, which version 0.1 knows, come first. The other flows, the return paths and the affinities follow in `later`,
-/// each section behind a separator.
+/// The plain flows come first. The other flows, the return paths and the affinities follow in `later`, each section
+/// behind a separator.
 fn write(
     flows: &mut dyn Iterator<Item = SavedFlowWithPorts>,
     return_paths: &[u8],

@@ -18,7 +18,7 @@ use crate::core::policy::HTTP_PORT;
 /// The tags of connections without a name. They are frozen.
 pub(super) const TAG_UNREAD: u8 = 254;
 const TAG_AWAITED: u8 = u8::MAX;
-/// Version 0.3 has read no HTTP host, so any name of the address has allowed its connections to port 80.
+/// Only in a file of 0.3, which reads no HTTP host: any name of the address has allowed a connection to port 80.
 const TAG_UNREAD_BY_0_3: u8 = 0;
 
 /// The names that are being saved, with their tags and their seconds left.

@@ -119,14 +119,15 @@ impl Plan {
 
     /// Adds the containers that may connect to published ports of any network (hairpin): the address of each, and
     /// the VTEP of its host. If two hosts claim an address, neither may use it.
-    pub fn with_hairpin_clients(mut self, hairpin_clients: impl IntoIterator<Item = (IpAddr, IpAddr)>) -> Plan {
+    #[cfg(test)]
+    pub(crate) fn with_hairpin_clients(mut self, hairpin_clients: impl IntoIterator<Item = (IpAddr, IpAddr)>) -> Plan {
         for (ip, vtep) in hairpin_clients {
             self.hairpin_clients.claim(ip, 0, vtep);
         }
         self
     }
 
-    /// As [`Plan::with_hairpin_clients`], with a table that is shared with other plans.
+    /// As `with_hairpin_clients`, with a table that is shared with other plans.
     pub fn with_hairpin_table(self, hairpin_clients: RankedMap<IpAddr, IpAddr>) -> Plan {
         Plan { hairpin_clients, ..self }
     }

@@ -103,7 +103,6 @@ impl Vip {
     pub(in crate::core) fn backend_by_hash(&self, client_hash: u64) -> Option<IpAddr> {
         let mut backends = self.around(client_hash);
         let chosen = match self.scheduler {
-            // As hosts before version 0.5 choose.
             Scheduler::Maglev => backends.next(),
             Scheduler::RoundRobin | Scheduler::LeastConn => schedule::rendezvous(client_hash, backends),
         };

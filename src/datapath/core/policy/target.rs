@@ -13,7 +13,7 @@ pub const ANY_PUBLIC_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 8
 
 /// What people call [`Peer::Host`], unless a container has this name.
 pub const HOST_WORD: &str = "host";
-/// The text of [`Peer::Host`]. Version 0.3 fails to read it, but would take a bare `host` for a container.
+/// The text of [`Peer::Host`]. A bare `host` in a stored rule is a container's name.
 const OWN_HOST: &str = "host:self";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

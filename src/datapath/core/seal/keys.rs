@@ -1,8 +1,8 @@
 //! The keys of a session, which all shards share, and the lanes that belong to one shard.
 //!
 //! The low four bits of a lane are the sending shard. The high four bits are the *row*. The receiving shard is the
-//! row, XOR the low four bits of the receiver's session index. Hosts of 0.1 and hosts with one worker only use row
-//! 0, so the receiver spreads such peers over its shards by the indexes that it gives them.
+//! row, XOR the low four bits of the receiver's session index. Hosts with one worker only use row 0,
+//! so the receiver spreads such peers over its shards by the indexes that it gives them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -27,7 +27,7 @@ const KIND_PADDED_GOSSIP: u8 = 7;
 
 const FLAG_ANSWER: u8 = 1;
 const FLAG_SYMMETRIC: u8 = 2;
-/// Of an echo. It is a flag, and no kind, because 0.3 and 0.4 ignore unknown flags and count unknown kinds as drops.
+/// Of an echo.
 const FLAG_MOVED: u8 = 2;
 
 /// The most addresses in one offer: four local ones, and two at which public members see the host.

@@ -19,8 +19,7 @@ use crate::core::Now;
 
 /// The time that an original has to catch up with a stranger's copy.
 const ANNOUNCED_MOVE_DELAY: Duration = Duration::from_secs(1);
-/// The same without an announcement. A host does not notice that a router further out has taken another line, and
-/// hosts before 0.5 announce nothing.
+/// The same without an announcement. A host does not notice that a router further out has taken another line.
 const UNANNOUNCED_MOVE_DELAY: Duration = Duration::from_secs(5);
 /// A stranger can collect echoes whose originals were lost, and play them later. Replies expire.
 const REPLIES_TO_FOLLOW: u8 = 2;

@@ -26,7 +26,7 @@
 //! sender's VTEP. Generation and count rise with each initiation of a host, so that none is
 //! accepted twice. For the MACs and the cookie see [`gate`](super::gate).
 //!
-//! A host with several workers ends its suites with [`SHARDED_MARKER`], which version 0.1 takes for an unknown cipher.
+//! A host with several workers ends its suites with [`SHARDED_MARKER`], which is no cipher's number.
 //!
 //! Keys are wiped when they are dropped. The exceptions are copies inside snow: its chaining key
 //! and the pre-shared key. Their memory is freed when the handshake ends.
@@ -296,7 +296,7 @@ fn known_suite(number: u8) -> Option<CipherSuite> {
 /// ciphers have equal sums, the lower number wins. Either host can thus start the handshake, with
 /// the same result.
 ///
-/// Only common ciphers have a position, because a peer of 0.2 skips AEGIS when it counts.
+/// Only common ciphers have a position, because a peer cannot count those that it does not know.
 pub(super) fn choose(ours: &[CipherSuite], theirs: &[CipherSuite]) -> Option<CipherSuite> {
     let ranked = CipherSuite::ALL.iter().filter_map(|&suite| {
         let sum = common_position(ours, theirs, suite)? + common_position(theirs, ours, suite)?;

@@ -308,7 +308,7 @@ impl PeerSessions {
         }
     }
 
-    /// Challenges the present path soon, because the peer was heard on another. Hosts before 0.3 know no echoes.
+    /// Challenges the present path soon, because the peer was heard on another. Public hosts do so by a handshake.
     pub(super) fn check_path(&mut self, now: Now) {
         let soon = now + INITIATION_RETRY;
         match &mut self.nat {

@@ -269,7 +269,7 @@ impl NatTraversal {
         let is_new = nat.is_some_and(|(nat, address)| nat.would_take(address));
 
         // Reply on `source` too if the peer has offered that address. Two hidden hosts may use different paths, and
-        // version 0.3 takes a reply only on the path of its echo.
+        // the peer then hears the reply even if this host's path has just failed.
         let is_offered = back != source && nat.is_some_and(|(nat, address)| nat.offered.contains(&address.ip()));
 
         // `seen` tells the peer its address as this host sees it. A `Trial` is sent unfragmented, and may fail.
@@ -383,7 +383,7 @@ fn send_gossip(now: Now, links: &mut Links<'_>, vtep: IpAddr, datagram: &[u8], i
     let Some(&at) = links.by_vtep.get(&vtep) else { return false };
     let link = &mut links.all[at];
     let Some(path) = link.path().filter(|_| link.current.is_some()) else { return false };
-    // Public hosts exchange no messages, and those before 0.3 know none.
+    // Public hosts exchange no messages.
     if is_probe && link.nat.is_none() {
         links.send(now, path, [&[sealed::PROBE], datagram].concat(), SendMode::Trial);
         return true;

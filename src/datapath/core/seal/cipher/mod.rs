@@ -24,7 +24,7 @@ pub enum CipherSuite {
     ChaCha20Poly1305 = 1,
     /// NIST SP 800-38D.
     Aes256Gcm = 2,
-    /// RFC 10032, with tags of 128 bits. Versions 0.1 and 0.2 skip its number in an offer.
+    /// RFC 10032, with tags of 128 bits.
     Aegis256X2 = 3,
 }
 

@@ -190,7 +190,7 @@ fn the_cipher_is_one_that_both_like() {
         (&[AEGIS, AES, CHACHA], &[AEGIS, AES, CHACHA], AEGIS),
         (&[AEGIS, AES, CHACHA], &[AES, AEGIS, CHACHA], AES),
         (&[AEGIS, AES, CHACHA], &[AES, CHACHA], AES),
-        // A peer of 0.2 reads the first list as [AES, CHACHA].
+        // Only common ciphers count, so the first list is [AES, CHACHA].
         (&[AES, AEGIS, CHACHA], &[CHACHA, AES], CHACHA),
     ] {
         let (got, mut world) = agree(ours, theirs);

@@ -108,9 +108,8 @@ fn a_checkpoint_has_a_limit_for_flows_and_one_for_return_paths() {
     assert_eq!(restore(&lab.switch.checkpoint_flows(0, lab.now)), (0, true));
 }
 
-/// Versions 0.1 and 0.2 stop at the first and the second mark, and keep the flows before it.
 #[test]
-fn return_paths_follow_all_that_earlier_versions_read() {
+fn return_paths_are_saved_behind_the_second_separator() {
     let mut lab = lab(b());
     lab.port(PROGRAMS, &mut segment(program(), vip(), (HOST_MAC, lab.router_mac()), flag::SYN));
     let flows = lab.switch.inside.balancer.save(lab.switch.outside.port(), lab.now);
