@@ -117,8 +117,7 @@ impl Plan {
         plan
     }
 
-    /// Adds the containers that may connect to published ports of any network (hairpin): the address of each, and
-    /// the VTEP of its host. If two hosts claim an address, neither may use it.
+    /// As [`Plan::with_hairpin_table`], from a list.
     #[cfg(test)]
     pub(crate) fn with_hairpin_clients(mut self, hairpin_clients: impl IntoIterator<Item = (IpAddr, IpAddr)>) -> Plan {
         for (ip, vtep) in hairpin_clients {
@@ -127,7 +126,8 @@ impl Plan {
         self
     }
 
-    /// As `with_hairpin_clients`, with a table that is shared with other plans.
+    /// Sets the containers that may connect to published ports of any network (hairpin): the address of each, and
+    /// the VTEP of its host. If two hosts claim an address, neither may use it. Other plans share the table.
     pub fn with_hairpin_table(self, hairpin_clients: RankedMap<IpAddr, IpAddr>) -> Plan {
         Plan { hairpin_clients, ..self }
     }
