@@ -64,8 +64,8 @@ impl Control {
         resumed
     }
 
-    /// Gives followed containers the labels, rules and rates that only the table `followed_policy` has. Call this before
-    /// [`Control::restore_taps`], so that no frame passes without them.
+    /// Gives followed containers the labels, rules and rates that only the table `followed_policy` has. Call this
+    /// before [`Control::restore_taps`], so that no frame passes without them.
     pub(in crate::daemon) fn migrate_followed_policies(&self) -> Result<(), Error> {
         self.reattacher.merge_policy_copies(|id, labels, rules, rate| {
             let Err(e) = self.apply_labels(id, labels, rules, rate) else { return };

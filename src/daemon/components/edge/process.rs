@@ -35,7 +35,7 @@ pub(super) struct EdgeBinary {
 }
 
 impl EdgeBinary {
-    /// Whether the process knows all orders of this daemon. An older one would skip a rule by name, for example.
+    /// Whether the process knows all orders of this daemon. An unknown order ends its reading of a message.
     fn is_supported(&self) -> bool {
         Release::of(&self.version) >= Release::OLDEST_SUPPORTED
     }

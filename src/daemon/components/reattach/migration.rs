@@ -3,8 +3,8 @@
 //! A record's *policy* is its labels, rules and rate limit. Versions 0.4 to 0.10 copy each record with a policy into
 //! that table. If 0.2 has reattached the container since, only the copy has the policy.
 //!
-//! The table is emptied at each start that finds rows, because 0.10 fills it again after a downgrade. A copy that stayed
-//! would bring back rules that have been removed since.
+//! The table is emptied at each start that finds rows, because 0.10 fills it again after a downgrade. A copy that
+//! stayed would bring back rules that have been removed since.
 
 use std::collections::BTreeMap;
 

@@ -17,7 +17,7 @@ use crate::host::storage::store::ENGINE_STATE;
 const LABELLED_NETWORKS_KEY: &str = "labelled_networks";
 const OWN_SERVICE_LABELS_KEY: &str = "own_service_labels";
 const API_READERS_KEY: &str = "api_readers";
-/// These two are followed by a container's id. Each value of the table must be a set of texts: all rows are read as such.
+/// These two are followed by a container's id. Each value of the table is read as a set of texts.
 const PLAIN_CONTAINER_PREFIX: &str = "plain/";
 const IMAGE_LABELS_PREFIX: &str = "image_labels/";
 

@@ -55,8 +55,8 @@ pub enum HandoverItem {
     Connection(Box<HandoverConnection>),
     /// The last item.
     End,
-    /// As [`HandoverItem::InspectedConnection`], for TLS of which nothing has been inspected. Only read: an edge process
-    /// of 0.10 writes it.
+    /// As [`HandoverItem::InspectedConnection`], for TLS of which nothing has been inspected. Only read: an edge
+    /// process of 0.10 writes it.
     HeldConnection(Box<HandoverConnection>),
     /// As [`HandoverItem::Connection`], for one whose further bytes may have a server name.
     InspectedConnection {
