@@ -1,6 +1,7 @@
 //! Egress, published ports, and the host's routes to containers.
 
 pub(crate) mod basics;
+mod failed_handover;
 mod faults;
 mod host_routes;
 mod limits;
