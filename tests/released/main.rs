@@ -16,6 +16,7 @@
 //! | [`new_types`] | the library's new types can grow |
 //! | [`states`] | today's daemons start on recorded states |
 //! | [`docker_state`] | the same for a host that serves Docker |
+//! | [`migrations`] | old forms of stored data are migrated when they are opened |
 //!
 //! The others run the last release's program:
 //!
@@ -45,6 +46,7 @@ mod drain;
 mod edge_process;
 mod library;
 mod lists;
+mod migrations;
 mod mixed;
 mod nat;
 mod new_types;

@@ -38,7 +38,7 @@ pub(super) fn samples() -> Vec<Sample> {
     vec![sample("flows", saved), sample("flows with ports", with_ports(&bytes))]
 }
 
-/// Version 0.1 reads the flows before the mark, and ignores those behind it.
+/// Appends the second section: flows that have other ports after NAT.
 fn with_ports(plain: &[u8]) -> Vec<u8> {
     let mark = [0xff; 5];
     // Of a client that has called a virtual IP, the backend itself, and a host.
