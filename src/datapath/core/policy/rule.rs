@@ -10,7 +10,6 @@ use super::action::Action;
 use super::parse::{WrittenTarget, parse_rule_targets};
 use super::target::{Peer, Target};
 use crate::core::id::Id;
-use crate::core::release::Release;
 
 /// Which side opens the connections that a rule applies to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -116,12 +115,6 @@ impl Rule {
     /// Whether it is a `deny` of a domain.
     pub fn denies_name(&self) -> bool {
         self.action == Action::Deny && self.target.peer.is_domain()
-    }
-
-    /// The first release that can read it.
-    pub fn release(&self) -> Release {
-        let is_later = self.denies_name() || matches!(self.target.peer, Peer::Host | Peer::DomainIn(..));
-        if is_later { Release::WITH_HOST_AND_NAME_RULES } else { Release::WITH_POLICY }
     }
 
     /// This rule outside a dry run. A subject has a rule in one form only.
