@@ -71,7 +71,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 pub(crate) use self::allocation::lowest_address;
 pub use self::attachment::{Attachment, EngineLabels, LabelledBackend, NamespaceId, NeighbourEffect};
@@ -213,13 +212,6 @@ impl NodeState {
     /// An endpoint's node; `None` for a local endpoint.
     pub fn other_node_of(&self, endpoint: &EndpointRecord) -> Option<NodeId> {
         self.remote_nodes.get(&endpoint.id).copied().filter(|_| endpoint.holder != EndpointLocation::Here)
-    }
-
-    /// The names of the members that run a version before `release`.
-    pub fn members_before(&self, release: Release) -> Vec<String> {
-        let replica = self.machine.replica();
-        let nodes = replica.members().filter_map(|id| replica.node(&id));
-        nodes.filter(|node| Release::of(&node.program) < release).map(|node| node.name.clone()).collect()
     }
 
     /// Fails if the cluster has removed this host.

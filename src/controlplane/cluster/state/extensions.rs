@@ -2,29 +2,13 @@
 
 use ipnet::IpNet;
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::release::Release;
 
 use super::ClusterState;
 use crate::cluster::entry::{NodeId, Realm};
 use crate::cluster::extensions::{self, AllowedAddresses, ExtensionContent};
-use crate::tables::{Id, MAX_ALLOWED_PREFIXES, listed};
+use crate::tables::{Id, MAX_ALLOWED_PREFIXES};
 
 impl ClusterState {
-    /// Fails if a member runs a version before `release`, which `what` needs.
-    pub fn check_level(&self, release: Release, what: &str) -> Result<(), String> {
-        let outdated = self.local.replica.members().filter(|id| self.release_of(id) < release);
-        let names: Vec<String> = outdated.map(|id| self.name_of(&id)).collect();
-        if names.is_empty() {
-            return Ok(());
-        }
-        Err(format!(
-            "{what} needs vxmesh {} on all hosts in the cluster: upgrade {} first, or remove permanently lost hosts \
-             with `vxmesh node rm NODE`",
-            release,
-            listed(names)
-        ))
-    }
-
     pub fn addition<T: ExtensionContent>(&self, owner: Option<NodeId>, realm: Realm, id: Id) -> Option<T> {
         let bytes: &Vec<u8> = self.local.replica.content(&extensions::key::<T>(owner, realm, id))?;
         extensions::read(bytes)
