@@ -35,8 +35,8 @@ use std::process::Output;
 
 use serde_json::{Value, json};
 
+use crate::recorded;
 use crate::states::Files;
-use crate::{recorded, release};
 use support::engines::{Host, Underlay};
 use support::{root, tool, wait_until};
 
@@ -98,11 +98,6 @@ fn address_of(host: &Host, container: &str) -> String {
     host.run(&format!("ip -n bar-{container} -4 -brief address show eth0 | awk '{{ print $3 }}'"))
 }
 
-/// Writes today's level into a recorded list: it rises at once with a host that is its cluster's only member.
-fn raise_level(version: &str) -> impl Fn(&str) -> String {
-    move |list| list.replace(&format!(r#""level":"{version}""#), &format!(r#""level":"{}""#, release()))
-}
-
 #[test]
 fn a_docker_host_of_0_8_goes_on_whole() {
     need!(can_run());
@@ -154,7 +149,7 @@ fn a_docker_host_of_0_9_goes_on_whole() {
     let host = &booting_host_of_0_9();
     let has_note = |words: &str| host.run("vxmesh status --format json || true").contains(words);
 
-    Files::of("0.9")[0].wait_same_output(|line| host.run(&format!("vxmesh {line}")) + "\n", raise_level("0.9"));
+    Files::of("0.9")[0].wait_same_output(|line| host.run(&format!("vxmesh {line}")) + "\n", str::to_owned);
     host.run("! grep 'cannot re' /var/log/vxmesh.log");
     assert!(has_note("\"lost started without Docker's bridge because container own"));
 
@@ -196,7 +191,7 @@ fn a_docker_host_of_0_10_goes_on_whole() {
     need!(can_run());
     let host = &host_of_0_10();
 
-    Files::of("0.10")[0].wait_same_output(|line| host.run(&format!("vxmesh {line}")) + "\n", raise_level("0.10"));
+    Files::of("0.10")[0].wait_same_output(|line| host.run(&format!("vxmesh {line}")) + "\n", str::to_owned);
     host.run("! grep 'cannot re' /var/log/vxmesh.log");
 
     assert_only_own_label_makes_a_reader(host);

@@ -19,13 +19,13 @@ use vxmesh_controlplane::cluster::replica::Replica;
 use vxmesh_controlplane::cluster::secret::identity::NodeIdentity;
 
 use crate::tables::{LIVE, compare};
-use crate::{RELEASED, plugins, recorded};
+use crate::{RELEASED, plugins, recorded, release};
 use support::fabric::Fabric;
 use support::host::{AUTOMATIC, Host, binary, with_mount};
 use support::lab::{UNDERLAY, wait_members};
 use support::netns::{Netns, Output};
 use support::problems::wait_named;
-use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, root, tool, wait_until};
+use support::{CONVERGENCE_WAIT, LAST_RELEASE, SHORT_WAIT, holds_within, root, tool, wait_until};
 
 /// A followed container that did not run when the state was recorded, and its address.
 const AWAY: (&str, &str) = ("away", "10.72.0.99");
@@ -133,6 +133,13 @@ impl Files {
         if has("service") {
             lists.push(("service", "service ls"));
         }
+
+        // The level rises to today's with a cluster's only member. Absent members hold it at the oldest supported one.
+        let cluster = self.list("cluster");
+        let is_alone = cluster["nodes"].as_array().unwrap().len() == 1;
+        let level = if is_alone { release().to_owned() } else { LAST_RELEASE.to_string() };
+        let [then, now] = [cluster["level"].as_str().unwrap(), &level].map(|level| format!(r#""level":"{level}""#));
+        let rename = |list: &str| rename(list).replace(&then, &now);
 
         // Peers, backends and paths follow the absent hosts' state, and a hidden host's control port is new at each
         // start.
