@@ -94,6 +94,11 @@ fn start_container(host: &Host, name: &str) -> Result<(), String> {
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stdout).into_owned()) }
 }
 
+/// The daemon only logs what it cannot read or restore. The problems about networks that differ say "cannot reach".
+fn assert_all_was_restored(host: &Host) {
+    host.run("! grep --invert-match 'cannot reach' /var/log/vxmesh.log | grep 'cannot re'");
+}
+
 fn address_of(host: &Host, container: &str) -> String {
     host.run(&format!("ip -n bar-{container} -4 -brief address show eth0 | awk '{{ print $3 }}'"))
 }
@@ -105,7 +110,7 @@ fn a_docker_host_of_0_8_goes_on_whole() {
     start_daemon(host, "h2");
 
     Files::of("0.8")[0].wait_same_output(|line| host.run(&format!("vxmesh {line}")) + "\n", str::to_owned);
-    host.run("! grep 'cannot re' /var/log/vxmesh.log");
+    assert_all_was_restored(host);
 
     // `live` has waited for this service, and has its name as an alias.
     host.run("vxmesh service create later --network blue; vxmesh service ps later | grep -w live");
@@ -150,7 +155,7 @@ fn a_docker_host_of_0_9_goes_on_whole() {
     let has_note = |words: &str| host.run("vxmesh status --format json || true").contains(words);
 
     Files::of("0.9")[0].wait_same_output(|line| host.run(&format!("vxmesh {line}")) + "\n", str::to_owned);
-    host.run("! grep 'cannot re' /var/log/vxmesh.log");
+    assert_all_was_restored(host);
     assert!(has_note("\"lost started without Docker's bridge because container own"));
 
     host.run(&format!("ip netns add bar-refused; rm {STARTING}"));
@@ -192,7 +197,7 @@ fn a_docker_host_of_0_10_goes_on_whole() {
     let host = &host_of_0_10();
 
     Files::of("0.10")[0].wait_same_output(|line| host.run(&format!("vxmesh {line}")) + "\n", str::to_owned);
-    host.run("! grep 'cannot re' /var/log/vxmesh.log");
+    assert_all_was_restored(host);
 
     assert_only_own_label_makes_a_reader(host);
     assert_both_families_work(host);
