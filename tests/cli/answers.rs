@@ -446,10 +446,13 @@ fn the_status_of_the_cluster_has_problems_by_host_and_no_control_characters() {
     let hostile = "x\u{1b}[2J\nok";
     let problems = json!([
         {"what": "", "seconds": u64::MAX, "code": hostile, "summary": hostile, "effect": hostile, "cause": hostile,
-         "remedies": [{"when": hostile, "action": hostile}], "hosts": [hostile]},
-        {"what": "node c does not answer", "seconds": 0, "hosts": ["a", "b"]},
+         "remedies": [{"when": hostile, "action": hostile}], "hosts": [hostile], "host_ids": ["4"]},
+        {"what": "node c does not answer", "seconds": 0, "hosts": ["a", "b"], "host_ids": ["1", "2"]},
     ]);
-    let status = json!({"checked": ["a", "b"], "unchecked": ["c"], "problems": problems, "notes": [hostile]});
+    let status = json!({
+        "checked": ["a", "b"], "checked_ids": ["1", "2"], "unchecked": ["c"], "unchecked_ids": ["3"],
+        "problems": problems, "notes": [hostile],
+    });
 
     let output = run_at(&FakeDaemon::start([(200, status)]), &["status", "--cluster", "--all", "--check"]);
     let page = text(&output.stdout);

@@ -154,7 +154,7 @@ fn inspect_says_why_an_endpoint_takes_none() {
 #[test]
 fn rm_prints_what_it_removed_and_goes_on_past_a_failure() {
     let missing = json!({"message": "there is no service \"a\""});
-    let daemon = FakeDaemon::start([(404, missing), (204, Value::Null)]);
+    let daemon = FakeDaemon::start([(404, missing), (200, json!({}))]);
     let output = run_at(&daemon, &["service", "rm", "a", "shop"]);
     assert_eq!(output.status.code(), Some(1));
     assert_eq!(output.stdout, b"shop\n");
