@@ -17,6 +17,7 @@
 //! | [`states`] | today's daemons start on recorded states |
 //! | [`docker_state`] | the same for a host that serves Docker |
 //! | [`migrations`] | old forms of stored data are migrated when they are opened |
+//! | [`stopped_cluster`] | a whole cluster of 0.3 with a swarm starts with today's version |
 //!
 //! The others run the last release's program:
 //!
@@ -52,6 +53,7 @@ mod nat;
 mod new_types;
 mod plugins;
 mod states;
+mod stopped_cluster;
 mod tables;
 mod upgrade;
 mod verbs;
