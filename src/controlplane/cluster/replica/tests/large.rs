@@ -30,8 +30,9 @@ fn a_comparison_by_realms_is_answered_with_the_differing_keys_in_parts() {
     // Only the keys are sent, so the entries need no valid signatures.
     let mut unsigned = identity(1).sign_entry(EntryKey::Token, EntryVersion(9), Some(endpoint(1)));
     let keys: Vec<EntryKey> = (0..8300).map(|n| endpoint_key(1, n)).collect();
-    for (n, key) in keys.iter().enumerate() {
-        unsigned.signature.r[..8].copy_from_slice(&(n as u64).to_be_bytes());
+    // A digest is the XOR of the signatures' first bytes. That of 1 to 8300 is not zero, so the realm differs.
+    for (n, key) in (1_u64..).zip(&keys) {
+        unsigned.signature.r[..8].copy_from_slice(&n.to_be_bytes());
         replica.insert(SignedEntry { key: *key, ..unsigned.clone() });
     }
 
