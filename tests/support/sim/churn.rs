@@ -108,6 +108,11 @@ pub fn replacements(seed: u64, hosts: usize, marks: &[usize]) -> Result<Vec<Cost
 /// addresses. No address, subnet or VNI is lost.
 pub fn departures_beside_a_dead_host(seed: u64) -> Result<(), String> {
     let (mut world, network) = fleet(seed, 5, "10.70.0.0/28")?;
+
+    // Spare ranges that are on their way to a host when it dies have no owner until it returns or is removed.
+    let has_vnis = |m: &ClusterState| m.replica().get(&EntryKey::OwnedRanges(m.me(), IpamResource::Vni)).is_some();
+    world.wait("a host has no spare VNIs", |w| w.agree() && w.members().all(|(_, m)| has_vnis(m)))?;
+
     world.kill(4);
     world.wait("the dead host is not missed", World::see_each_other)?;
     for host in (0..4).cycle().take(16) {
