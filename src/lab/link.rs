@@ -37,7 +37,7 @@ pub fn veth(a: VethEnd<'_>, b: VethEnd<'_>, mtu: u32) -> io::Result<()> {
     let here = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
         .name(a.name)
         .mtu(mtu)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(there)))
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(there)]))
         .build();
     add(a.namespace, here)?;
     // A veth end cannot be set up before it has its peer.
@@ -104,12 +104,12 @@ pub fn add_address(namespace: &Namespace, ifname: &str, address: IpNet) -> io::R
 
 /// Adds an on-link route for a prefix.
 pub fn add_link_route(namespace: &Namespace, ifname: &str, prefix: IpNet) -> io::Result<()> {
-    with(namespace, ifname, |netlink, link| netlink.put_route(link_route(link, prefix)?))
+    with(namespace, ifname, |netlink, link| netlink.put_route(link_route(link, prefix)))
 }
 
 /// Adds a default route.
 pub fn add_gateway(namespace: &Namespace, gateway: Ipv4Addr) -> io::Result<()> {
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
+    let route = RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(gateway).build();
     namespace.run_io(|| Netlink::open()?.put_route(route))
 }
 
@@ -117,7 +117,7 @@ pub fn add_gateway(namespace: &Namespace, gateway: Ipv4Addr) -> io::Result<()> {
 /// nothing if the kernel has no cubic.
 pub fn use_cubic(namespace: &Namespace, ifname: &str, to: IpAddr) -> io::Result<()> {
     with(namespace, ifname, |netlink, link| {
-        let mut route = link_route(link, to.into())?;
+        let mut route = link_route(link, to.into());
         let cubic = RouteMetric::CcAlgo("cubic".to_owned());
         route.attributes.push(RouteAttribute::Metrics(vec![cubic]));
         match netlink.put_route(route) {
@@ -167,9 +167,9 @@ pub fn interfaces(namespace: &Namespace) -> io::Result<Vec<String>> {
     Ok(links.into_iter().map(|link| link.name).collect())
 }
 
-fn link_route(link: &KernelLink, to: IpNet) -> io::Result<RouteMessage> {
-    let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.addr(), to.prefix_len());
-    Ok(route.map_err(io::Error::other)?.output_interface(link.index).build())
+fn link_route(link: &KernelLink, to: IpNet) -> RouteMessage {
+    let route = RouteMessageBuilder::<IpAddr>::new_static().destination_prefix(to.addr(), to.prefix_len());
+    route.output_interface(link.index).build()
 }
 
 fn add(namespace: &Namespace, device: LinkMessage) -> io::Result<()> {

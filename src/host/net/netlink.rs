@@ -15,19 +15,19 @@ mod veth;
 use std::fs;
 use std::io;
 use std::net::IpAddr;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::pin::Pin;
 
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::TryStreamExt;
 use ipnet::IpNet;
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
-};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, State};
+use rtnetlink::packet_route::neighbour::NeighbourMessage;
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
-use rtnetlink::{Handle, LinkGetRequest, LinkUnspec};
+use rtnetlink::{Handle, LinkGetRequest, LinkUnspec, NeighbourMessageBuilder};
 use tokio::runtime::Runtime;
 use vxmesh_datapath::wire::mac::Mac;
 
@@ -36,20 +36,19 @@ pub(crate) use reply_routes::{ReplyNeeds, ReplyPorts};
 pub(crate) use route_watch::{RouteExcerpt, RouteWatch};
 pub(crate) use routes::DefaultRoutePriority;
 pub use routes::KernelRoute;
+use socket::DumpOutcome;
 pub(crate) use socket::{InterfaceChanges, KernelEvents};
 
 /// The IFLA_IFALIAS that marks vxmesh's interfaces. `ip link` shows it.
 const VXMESH_IFALIAS: &str = "vxmesh";
-
-type NetlinkReply = NetlinkMessage<RouteNetlinkMessage>;
 
 /// An rtnetlink socket.
 #[derive(Debug)]
 pub struct Netlink {
     runtime: Runtime,
     handle: Handle,
-    /// For the routing tables and rules, which may be too large for `handle`.
-    route_dumps: socket2::Socket,
+    /// For whole tables: see [`socket`].
+    dumps: socket2::Socket,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,8 +146,8 @@ impl Netlink {
         runtime.spawn(connection);
         drop(inside);
 
-        let route_dumps = socket::open(libc::NETLINK_ROUTE).map_err(failed("cannot open a netlink socket"))?;
-        Ok(Netlink { runtime, handle, route_dumps })
+        let dumps = socket::open(libc::NETLINK_ROUTE).map_err(failed("cannot open a netlink socket"))?;
+        Ok(Netlink { runtime, handle, dumps })
     }
 
     /// Blocks on a request. The box keeps `block_on` from being monomorphized for each request.
@@ -159,12 +158,12 @@ impl Netlink {
 
     /// Finds an interface by its name.
     pub fn link(&self, name: &str) -> Result<Option<KernelLink>, Error> {
-        self.find(self.handle.link().get().match_name(name), name)
+        self.find(self.handle.link().dump().match_name(name), name)
     }
 
     /// Finds an interface by its index.
     pub fn link_at(&self, index: u32) -> Result<Option<KernelLink>, Error> {
-        self.find(self.handle.link().get().match_index(index), &index.to_string())
+        self.find(self.handle.link().dump().match_ifindex(index), &index.to_string())
     }
 
     fn find(&self, request: LinkGetRequest, which: &str) -> Result<Option<KernelLink>, Error> {
@@ -179,7 +178,7 @@ impl Netlink {
         let messages = self.dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()));
 
         let mut links = Vec::new();
-        for message in messages.map_err(refused("cannot list interfaces"))? {
+        for message in messages.map_err(failed("cannot list interfaces"))? {
             if let RouteNetlinkMessage::NewLink(message) = message {
                 links.push(link(message));
             }
@@ -188,20 +187,29 @@ impl Netlink {
     }
 
     /// Dumps a whole table (NLM_F_DUMP).
-    fn dump(&self, query: &RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
-        consistent_dump(|| self.ask(query.clone(), NLM_F_DUMP))
+    fn dump(&self, query: &RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
+        consistent_dump(|rows| {
+            socket::dump(&self.dumps, query.clone(), &mut |row| {
+                rows.push(row);
+                ControlFlow::Continue(())
+            })
+        })
     }
 
-    /// Sends a request for which rtnetlink has no method, and returns all answers.
-    fn ask(&self, message: RouteNetlinkMessage, flags: u16) -> Result<Vec<NetlinkReply>, rtnetlink::Error> {
+    /// Sends a request for which rtnetlink has no method, and returns its answer, if it has one.
+    fn ask(&self, message: RouteNetlinkMessage, flags: u16) -> Result<Option<RouteNetlinkMessage>, rtnetlink::Error> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
-        self.wait(async { Ok(self.handle.clone().request(request)?.collect().await) })
+        let mut replies: Vec<_> = self.wait(self.handle.request(request)?.try_collect())?;
+        match replies.pop().map(|reply| reply.payload) {
+            Some(NetlinkPayload::InnerMessage(answer)) => Ok(Some(answer)),
+            _ => Ok(None),
+        }
     }
 
     pub fn addresses(&self) -> Result<Vec<KernelAddress>, Error> {
         let all = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()));
-        Ok(all.map_err(refused("cannot list addresses"))?.into_iter().filter_map(parse_address).collect())
+        Ok(all.map_err(failed("cannot list addresses"))?.into_iter().filter_map(parse_address).collect())
     }
 
     /// Sets what survives a move to another namespace: MAC, MTU, txqueuelen, alias and `gso_max_size`.
@@ -212,18 +220,17 @@ impl Netlink {
         };
 
         self.change(
-            LinkUnspec::new_with_index(link.index)
+            LinkUnspec::new_with_ifindex(link.index)
                 .address(setup.mac.0.to_vec())
                 .mtu(setup.mtu.into())
-                .append_extra_attribute(LinkAttribute::TxQueueLen(queue))
-                .append_extra_attribute(LinkAttribute::IfAlias(VXMESH_IFALIAS.to_owned()))
+                .append_attribute(LinkAttribute::TxQueueLen(queue))
+                .append_attribute(LinkAttribute::IfAlias(VXMESH_IFALIAS.to_owned()))
                 .build(),
             format!("cannot set MAC {} and MTU {} on {name}", setup.mac, setup.mtu),
         )?;
 
         if let Some(size) = setup.gso_max_size {
-            let message =
-                LinkUnspec::new_with_index(link.index).append_extra_attribute(LinkAttribute::GsoMaxSize(size));
+            let message = LinkUnspec::new_with_ifindex(link.index).append_attribute(LinkAttribute::GsoMaxSize(size));
             // Old kernels refuse it; then super-frames take two sends.
             let _ = self.change(message.build(), "");
         }
@@ -253,12 +260,8 @@ impl Netlink {
             message.attributes.push(TcAttribute::Options(options));
         }
 
-        let request = RouteNetlinkMessage::NewQueueDiscipline(message);
-        let replies = self.ask(request, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE).map_err(reason)?;
-        replies.into_iter().try_for_each(|reply| match reply.payload {
-            NetlinkPayload::Error(e) if e.code.is_some() => Err(e.to_io()),
-            _ => Ok(()),
-        })
+        let request = RouteNetlinkMessage::NewQdisc(message);
+        self.ask(request, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE).map(drop).map_err(reason)
     }
 
     /// Sets IFF_NOARP, because all frames go to the switch.
@@ -290,24 +293,24 @@ impl Netlink {
     }
 
     pub fn set_mtu(&self, link: &KernelLink, mtu: u16) -> Result<(), Error> {
-        let message = LinkUnspec::new_with_index(link.index).mtu(mtu.into()).build();
+        let message = LinkUnspec::new_with_ifindex(link.index).mtu(mtu.into()).build();
         self.change(message, format!("cannot set MTU {mtu} on {}", link.name))
     }
 
     /// Sets how many frames an interface queues (`txqueuelen`).
     pub(crate) fn set_queue(&self, name: &str, frames: u32) -> Result<(), Error> {
         let length = LinkAttribute::TxQueueLen(frames);
-        let message = LinkUnspec::new_with_name(name).append_extra_attribute(length).build();
+        let message = LinkUnspec::new_with_name(name).append_attribute(length).build();
         self.change(message, format!("cannot set txqueuelen {frames} on {name}"))
     }
 
-    /// Marks an interface of version 0.1 with the alias of later versions. An alias of the user stays.
+    /// Marks an interface that 0.1 has made without the alias. An alias of the user stays.
     pub fn adopt(&self, link: &KernelLink) -> Result<(), Error> {
         if link.alias.is_some() {
             return Ok(());
         }
         let alias = LinkAttribute::IfAlias(VXMESH_IFALIAS.to_owned());
-        let message = LinkUnspec::new_with_index(link.index).append_extra_attribute(alias).build();
+        let message = LinkUnspec::new_with_ifindex(link.index).append_attribute(alias).build();
         self.change(message, format!("cannot set the alias of {}", link.name))
     }
 
@@ -316,12 +319,12 @@ impl Netlink {
     }
 
     pub fn set_down(&self, link: &KernelLink) -> Result<(), Error> {
-        let message = LinkUnspec::new_with_index(link.index).down().build();
+        let message = LinkUnspec::new_with_ifindex(link.index).down().build();
         self.change(message, format!("cannot bring {} down", link.name))
     }
 
     pub fn delete(&self, link: &KernelLink) -> Result<(), Error> {
-        let request = self.handle.link().del(link.index).execute();
+        let request = self.handle.link().del_ifindex(link.index).execute();
         self.wait(request).map_err(refused(format!("cannot delete interface {}", link.name)))
     }
 
@@ -332,13 +335,13 @@ impl Netlink {
 
     /// Adds a permanent neighbour entry.
     pub fn add_neighbour(&self, link: &KernelLink, ip: IpAddr, mac: Mac) -> Result<(), Error> {
-        let request = self.handle.neighbours().add(link.index, ip).link_layer_address(&mac.0);
+        let request = self.handle.neighbour().add(neighbour(link, ip, mac));
         self.wait(request.execute()).map_err(refused(format!("cannot add the neighbour {ip}")))
     }
 
     /// Gives an interface an address, which can be used at once.
     pub fn add_address(&self, link: &KernelLink, address: IpNet) -> Result<(), Error> {
-        let mut request = self.handle.address().add(link.index, address.addr(), address.prefix_len());
+        let mut request = self.handle.address().add_ip(link.index, address.addr(), address.prefix_len());
         if address.addr().is_ipv6() {
             if !has_ipv6() {
                 return Err(Error::Failed(format!(
@@ -348,7 +351,7 @@ impl Netlink {
                 )));
             }
             // IFA_F_NODAD: IPAM keeps addresses unique, and duplicate address detection would only delay them.
-            request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+            request.message_mut().header.flags |= AddressHeaderFlags::NoDad;
         }
         self.wait(request.execute()).map_err(refused(format!("cannot assign address {address} to {}", link.name)))
     }
@@ -369,28 +372,21 @@ pub fn usable(all: impl IntoIterator<Item = impl Into<IpNet>>) -> Vec<IpNet> {
 /// The limit of attempts at a consistent dump. After that, the last dump is taken as it is.
 const MAX_DUMP_ATTEMPTS: usize = 10;
 
-/// Repeats a dump until it is consistent. If the table changes during a dump, entries may be missing, and the kernel
-/// sets NLM_F_DUMP_INTR.
-fn consistent_dump(
-    mut ask: impl FnMut() -> Result<Vec<NetlinkReply>, rtnetlink::Error>,
-) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
-    let mut answers = ask()?;
-    for _ in 1..MAX_DUMP_ATTEMPTS {
-        if !answers.iter().any(|answer| answer.header.flags & NLM_F_DUMP_INTR != 0) {
+/// Repeats a dump until it is consistent. `dump` fills an empty list.
+fn consistent_dump<Row>(mut dump: impl FnMut(&mut Vec<Row>) -> io::Result<DumpOutcome>) -> io::Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for _ in 0..MAX_DUMP_ATTEMPTS {
+        rows.clear();
+        if dump(&mut rows)? == DumpOutcome::Consistent {
             break;
         }
-        answers = ask()?;
     }
+    Ok(rows)
+}
 
-    let mut messages = Vec::new();
-    for answer in answers {
-        match answer.payload {
-            NetlinkPayload::InnerMessage(message) => messages.push(message),
-            NetlinkPayload::Error(e) => return Err(rtnetlink::Error::NetlinkError(e)),
-            _ => {}
-        }
-    }
-    Ok(messages)
+/// A permanent neighbour entry.
+fn neighbour(link: &KernelLink, ip: IpAddr, mac: Mac) -> NeighbourMessage {
+    NeighbourMessageBuilder::new().ifindex(link.index).destination(ip).link_layer_address(&mac.0).build()
 }
 
 fn parse_address(message: RouteNetlinkMessage) -> Option<KernelAddress> {
@@ -452,7 +448,7 @@ fn link(message: LinkMessage) -> KernelLink {
 
 fn errno(e: &rtnetlink::Error) -> Option<i32> {
     match e {
-        rtnetlink::Error::NetlinkError(message) => Some(message.raw_code().abs()),
+        rtnetlink::Error::NetlinkError(message) => Some(message.code.abs()),
         _ => None,
     }
 }
@@ -473,31 +469,19 @@ fn reason(e: rtnetlink::Error) -> io::Error {
 mod tests {
     use super::*;
 
-    fn answer(index: u32, flags: u16) -> NetlinkMessage<RouteNetlinkMessage> {
-        let mut link = LinkMessage::default();
-        link.header.index = index;
-        let mut answer = NetlinkMessage::from(RouteNetlinkMessage::NewLink(link));
-        answer.header.flags = flags;
-        answer
-    }
-
     #[test]
     fn a_table_that_changes_while_it_is_read_is_read_again() {
         let indexes = |interrupted: usize| {
             let mut asked = 0;
-            let read = consistent_dump(|| {
+            let read = consistent_dump(|rows| {
                 asked += 1;
-                let missing = if asked <= interrupted { NLM_F_DUMP_INTR } else { 0 };
-                Ok(vec![answer(asked as u32, 0), answer(100, missing)])
+                rows.extend([asked, 100]);
+                Ok(if asked <= interrupted { DumpOutcome::Interrupted } else { DumpOutcome::Consistent })
             });
-            let index = |message| match message {
-                RouteNetlinkMessage::NewLink(link) => link.header.index,
-                other => panic!("{other:?}"),
-            };
-            read.unwrap().into_iter().map(index).collect::<Vec<_>>()
+            read.unwrap()
         };
         assert_eq!(indexes(0), [1, 100]);
         assert_eq!(indexes(2), [3, 100]);
-        assert_eq!(indexes(usize::MAX), [MAX_DUMP_ATTEMPTS as u32, 100]);
+        assert_eq!(indexes(usize::MAX), [MAX_DUMP_ATTEMPTS, 100]);
     }
 }

@@ -122,7 +122,7 @@ fn attempt(part: KernelPart) -> io::Result<()> {
         KernelPart::Namespaces => Ok(()),
         KernelPart::Tun => tun(),
         KernelPart::Veth => link(LinkVeth::new("veth0", "veth1").build()),
-        KernelPart::Bridge => link(LinkBridge::new("bridge0").build()),
+        KernelPart::Bridge => link(LinkBridge::new("bridge0").up().build()),
         KernelPart::Nat => nat(),
         KernelPart::Vxlan => link(LinkVxlan::new("vxlan0", 1).port(vxlan::PORT).build()),
         KernelPart::IpVs => ip_vs(),

@@ -27,7 +27,7 @@ impl Netlink {
         let link = self.prepare(setup, queue)?;
         sysctls(setup);
         self.without_qdisc(&link);
-        let up = LinkUnspec::new_with_index(link.index).up().build();
+        let up = LinkUnspec::new_with_ifindex(link.index).up().build();
         self.change(up, format!("cannot bring {} up", setup.ifname))?;
         for address in &setup.addresses {
             self.add_address(&link, *address)?;

@@ -11,14 +11,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteMetric};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use vxmesh_datapath::core::edge::{HOST_NEXT_HOP_MAC, HOST_TTL};
 
 use super::reply_routes::priority_of;
 use super::routes::{family, metrics, route, to_switch, via};
-use super::{KernelLink, KernelRoute, Netlink, RouteExcerpt, refused, usable};
+use super::{KernelLink, KernelRoute, Netlink, RouteExcerpt, neighbour, refused, usable};
 use crate::host::error::Error;
 
 /// The routing table for the host's own packets.
@@ -137,7 +136,7 @@ impl Netlink {
                 if !wanted.main_table.contains(&net) {
                     self.remove_subnet_route(to_switch(link, net), net)?;
                 } else if has_host_ttl(message) {
-                    // A route without the TTL, from vxmesh 0.1 or 0.2, counts as missing, and so gets replaced.
+                    // A route without the TTL counts as missing, and so gets replaced.
                     kept.main_table.insert(net);
                 }
             }
@@ -152,10 +151,10 @@ impl Netlink {
 
     fn replace_main_route(&self, link: &KernelLink, net: IpNet, mtu: u16) -> Result<(), Error> {
         let mut route = to_switch(link, net);
-        let ttl = RouteMetric::Hoplimit(HOST_TTL.into());
+        let ttl = RouteMetric::HopLimit(HOST_TTL.into());
         route.attributes.extend(metrics(net, mtu, Some(ttl)));
 
-        let request = self.handle.route().add(route).replace();
+        let request = self.handle.route().replace(route);
         self.wait(request.execute()).map_err(refused(format!("cannot route {net} to {}", link.name)))
     }
 
@@ -178,8 +177,7 @@ impl Netlink {
             // The rule comes first: a kernel without policy routing would put the routes into its only table.
             self.keep_own_rule(next_hop, foreign)?;
             for net in missing.clone().filter(|net| net.addr().is_ipv6() == next_hop.is_ipv6()) {
-                let neighbour = self.handle.neighbours().add(link.index, next_hop);
-                self.wait(neighbour.link_layer_address(&HOST_NEXT_HOP_MAC.0).replace().execute())
+                self.wait(self.handle.neighbour().replace(neighbour(link, next_hop, HOST_NEXT_HOP_MAC)).execute())
                     .map_err(refused(format!("cannot add the neighbour {next_hop}")))?;
                 self.wait(self.handle.route().add(own_route(link, *net, mtu)).execute())
                     .map_err(refused(format!("cannot add {net} to table {HOST_TABLE}")))?;
@@ -195,14 +193,9 @@ impl Netlink {
     /// It lists the rules first: systemd-networkd removes ours when it starts, but adding it blindly would duplicate it
     /// on kernels before 4.8.
     fn keep_own_rule(&self, next_hop: IpAddr, foreign: &ForeignTables) -> Result<(), Error> {
-        let mut of_family = RuleMessage::default();
-        of_family.header.family = family(next_hop);
-        let listed = self.dump(&RouteNetlinkMessage::GetRule(of_family));
-
         let mut wanted_priority = HOST_RULE_PRIORITY;
         let mut own_priorities = Vec::new();
-        for message in listed.map_err(refused("cannot list routing rules"))? {
-            let RouteNetlinkMessage::NewRule(rule) = message else { continue };
+        for rule in self.list_rules(next_hop)? {
             let Some(priority) = priority_of(&rule) else { continue };
             if rule.attributes.contains(&RuleAttribute::Table(HOST_TABLE)) {
                 own_priorities.push(priority);
@@ -214,8 +207,7 @@ impl Netlink {
         }
 
         if !own_priorities.contains(&wanted_priority) {
-            let mut request = self.handle.rule().add();
-            *request.message_mut() = own_rule_at(next_hop, wanted_priority);
+            let request = self.handle.rule().add(own_rule_at(next_hop, wanted_priority));
             self.wait(request.execute()).map_err(refused("cannot add a routing rule"))?;
         }
         for stale in own_priorities.into_iter().filter(|priority| *priority != wanted_priority) {
@@ -234,7 +226,7 @@ fn subnet_behind(link: &KernelLink, message: &RouteMessage) -> Option<IpNet> {
 }
 
 fn has_host_ttl(message: &RouteMessage) -> bool {
-    let ttl = RouteMetric::Hoplimit(HOST_TTL.into());
+    let ttl = RouteMetric::HopLimit(HOST_TTL.into());
     message.attributes.iter().any(|a| matches!(a, RouteAttribute::Metrics(m) if m.contains(&ttl)))
 }
 
@@ -250,7 +242,7 @@ fn own_rule(of_family: IpAddr) -> RuleMessage {
     let mut rule = RuleMessage::default();
     rule.header.family = family(of_family);
     rule.header.action = RuleAction::ToTable;
-    rule.attributes = vec![RuleAttribute::Iifname("lo".to_owned()), RuleAttribute::Table(HOST_TABLE)];
+    rule.attributes = vec![RuleAttribute::IifName("lo".to_owned()), RuleAttribute::Table(HOST_TABLE)];
     rule
 }
 

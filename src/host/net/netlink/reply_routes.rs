@@ -19,25 +19,23 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::ops::{ControlFlow, RangeInclusive};
+use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
-use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope};
+use rtnetlink::packet_route::route::{RouteHeader, RouteMessage, RouteScope};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use vxmesh_datapath::wire::protocol::Protocol;
 
-use super::routes::{default_route, family, gateways_in, is_in_main_table};
-use super::{KernelLink, Netlink, errno, refused, socket};
+use super::routes::{default_route, family, gateways_in, is_in_main_table, route_to};
+use super::{KernelLink, Netlink, errno, refused};
 use crate::host::error::{Error, failed};
 
 /// The priority of the kernel's rule for the main table.
 const MAIN_RULE_PRIORITY: u32 = 32_766;
 /// The priority of the first rule for any port. The rules for published ports have a lower one.
 const REPLY_RULE_PRIORITY: u32 = 32_700;
-/// The priority of the rules for clients on other networks. After a downgrade, 0.9 deletes them, because it takes them
-/// for its own rules by port, but wants those at the next priority.
+/// The priority of the rules for clients on other networks.
 const NEIGHBOUR_RULE_PRIORITY: u32 = REPLY_RULE_PRIORITY - 2;
 /// The most such rules of an address. The kernel tries them one by one, for each route lookup.
 const MAX_NEIGHBOUR_RULES: usize = 256;
@@ -211,12 +209,7 @@ impl Netlink {
 
     fn fill_reply_table(&self, link: &KernelLink, address: IpNet, gateway: IpAddr) -> Result<(), Error> {
         let table = REPLY_TABLE_BASE + link.index;
-        let on_link = RouteMessageBuilder::<IpAddr>::new().output_interface(link.index).scope(RouteScope::Link);
-        let mut on_link = on_link.table_id(table).build();
-        on_link.header.address_family = family(gateway);
-        on_link.header.destination_prefix_length = address.prefix_len();
-        on_link.attributes.push(RouteAttribute::Destination(address.network().into()));
-
+        let on_link = route_to(address).output_interface(link.index).scope(RouteScope::Link).table_id(table).build();
         self.add_reply_route(link, on_link)?;
         self.add_reply_route(link, default_route(link, gateway, table))
     }
@@ -227,38 +220,35 @@ impl Netlink {
     }
 
     /// All rules of an address's family. A kernel without policy routing for that family has none.
-    fn list_rules(&self, of_family: IpAddr) -> Result<Vec<RuleMessage>, Error> {
+    pub(super) fn list_rules(&self, of_family: IpAddr) -> Result<Vec<RuleMessage>, Error> {
         let mut query = RuleMessage::default();
         query.header.family = family(of_family);
 
-        // `Netlink::dump` would miss an error that the kernel reports at the end of the dump.
-        let mut rules = Vec::new();
-        let dumped = socket::dump(&self.route_dumps, RouteNetlinkMessage::GetRule(query), &mut |message| {
-            if let RouteNetlinkMessage::NewRule(rule) = message
-                && rule.header.family == family(of_family)
-            {
-                rules.push(rule);
-            }
-            ControlFlow::Continue(())
+        let messages = match self.dump(&RouteNetlinkMessage::GetRule(query)) {
+            Err(e) if lacks_policy_routing(&e) => Vec::new(),
+            dumped => dumped.map_err(failed("cannot list routing rules"))?,
+        };
+
+        let rules = messages.into_iter().filter_map(|message| match message {
+            RouteNetlinkMessage::NewRule(rule) if rule.header.family == family(of_family) => Some(rule),
+            _ => None,
         });
-        match dumped {
-            Err(e) if !lacks_policy_routing(&e) => Err(failed("cannot list routing rules")(e)),
-            _ => Ok(rules),
-        }
+        Ok(rules.collect())
     }
 
     fn delete_listed_rule(&self, mut rule: RuleMessage) -> Result<(), Error> {
         // The kernel lists more attributes than it takes back.
-        rule.attributes
-            .retain(|attribute| !matches!(attribute, RuleAttribute::SuppressPrefixLen(_) | RuleAttribute::Other(_)));
+        rule.attributes.retain(|attribute| {
+            use RuleAttribute::{Other, SourcePortMask, SuppressPrefixLen};
+            !matches!(attribute, SuppressPrefixLen(_) | SourcePortMask(_) | Other(_))
+        });
         // A detach may have been faster.
         let deleted = self.wait(self.handle.rule().del(rule).execute());
         ignoring(libc::ENOENT, deleted).map_err(refused("cannot delete a routing rule"))
     }
 
     fn add_rule(&self, rule: RuleMessage) -> Result<(), Error> {
-        let mut request = self.handle.rule().add();
-        *request.message_mut() = rule;
+        let request = self.handle.rule().add(rule);
         ignoring(libc::EEXIST, self.wait(request.execute())).map_err(refused("cannot add a routing rule"))
     }
 
@@ -391,7 +381,7 @@ fn port_rule(priority: u32, table: u32, from: IpAddr, (protocol, ports): &ReplyP
     let [start, end] = [ports.start(), ports.end()].map(|port| (*port).min(u16::MAX - 1));
     let mut rule = source_rule(priority, table, from);
     rule.attributes.push(RuleAttribute::IpProtocol(protocol.number().into()));
-    rule.attributes.push(RuleAttribute::SourcePortRange(RulePortRange { start, end }));
+    rule.attributes.push(RuleAttribute::SourcePortRange(RulePortRange::new(start, end)));
     rule
 }
 
@@ -430,8 +420,9 @@ fn any_port_rules(link: &KernelLink, from: IpAddr) -> [RuleMessage; 2] {
 
 #[cfg(test)]
 mod tests {
-    use rtnetlink::packet_core::{DoneMessage, NetlinkHeader, NetlinkMessage, NetlinkPayload};
+    use rtnetlink::packet_core::{DoneMessage, Emitable, NetlinkHeader, NetlinkMessage, NetlinkPayload};
     use rtnetlink::packet_route::link::LinkMessage;
+    use rtnetlink::packet_route::route::RouteAttribute;
     use socket2::{Domain, Socket, Type};
 
     use super::super::link;
@@ -442,20 +433,18 @@ mod tests {
 
     /// A connection whose dumps get these answers in place of the kernel's, and the socket that must outlive them.
     fn with_dumps(answers: Vec<NetlinkPayload<RouteNetlinkMessage>>) -> (Netlink, Socket) {
-        let (route_dumps, kernel) = Socket::pair(Domain::UNIX, Type::DGRAM, None).unwrap();
+        let (dumps, kernel) = Socket::pair(Domain::UNIX, Type::DGRAM, None).unwrap();
         for answer in answers {
-            let mut message = NetlinkMessage::new(NetlinkHeader::default(), answer);
-            message.finalize();
-            let mut bytes = vec![0; message.buffer_len()];
-            message.serialize(&mut bytes);
+            let mut bytes = Vec::new();
+            NetlinkMessage::new(NetlinkHeader::default(), answer).emit(&mut bytes).unwrap();
             kernel.send(&bytes).unwrap();
         }
-        (Netlink { route_dumps, ..Netlink::open().unwrap() }, kernel)
+        (Netlink { dumps, ..Netlink::open().unwrap() }, kernel)
     }
 
     fn end_of_dump(errno: i32) -> NetlinkPayload<RouteNetlinkMessage> {
         let mut done = DoneMessage::default();
-        done.code = -errno;
+        done.code = Some(-errno);
         NetlinkPayload::Done(done)
     }
 

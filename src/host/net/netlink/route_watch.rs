@@ -166,7 +166,7 @@ fn has_event_about(mut events: &Socket, excerpt: &RouteExcerpt) -> bool {
             Err(e) => return e.kind() != ErrorKind::WouldBlock,
         };
         for message in socket::messages(&buffer[..length]) {
-            if matches!(message, NetlinkPayload::InnerMessage(event) if excerpt.is_outdated_by(&event)) {
+            if matches!(message.payload, NetlinkPayload::InnerMessage(event) if excerpt.is_outdated_by(&event)) {
                 return true;
             }
         }
@@ -182,8 +182,8 @@ mod tests {
 
     fn route_via(to: &str, gateway: &str) -> RouteMessage {
         let to: IpNet = to.parse().unwrap();
-        let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.addr(), to.prefix_len()).unwrap();
-        route.gateway(gateway.parse().unwrap()).unwrap().output_interface(2).build()
+        let route = RouteMessageBuilder::<IpAddr>::new_static().destination_prefix(to.addr(), to.prefix_len());
+        route.gateway(gateway.parse().unwrap()).output_interface(2).build()
     }
 
     /// Of a router with 2,000 routes by two gateways.

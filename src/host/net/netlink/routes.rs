@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 
 use ipnet::IpNet;
 use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHopAttribute,
+    RouteScope, RouteType,
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use vxmesh_datapath::core::edge;
@@ -104,7 +104,7 @@ impl Netlink {
     pub(crate) fn udp_route(&self, from: Option<IpAddr>, to: SocketAddr) -> Option<KernelRoute> {
         let mut query = route_query(to.ip());
         query.header.flags = RouteFlags::FibMatch;
-        query.attributes.extend([RouteAttribute::IpProto(protocol::UDP), RouteAttribute::Dport(to.port())]);
+        query.attributes.extend([RouteAttribute::IpProtocol(protocol::UDP.into()), RouteAttribute::Dport(to.port())]);
         if let Some(from) = from.filter(|from| from.is_ipv6() == to.is_ipv6()) {
             query.header.source_prefix_length = IpNet::from(from).prefix_len();
             query.attributes.push(RouteAttribute::Source(from.into()));
@@ -116,8 +116,8 @@ impl Netlink {
     }
 
     fn look_up_route(&self, query: RouteMessage) -> Option<RouteMessage> {
-        match self.ask(RouteNetlinkMessage::GetRoute(query), 0).ok()?.pop()?.payload {
-            NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(message)) => Some(message),
+        match self.ask(RouteNetlinkMessage::GetRoute(query), 0) {
+            Ok(Some(RouteNetlinkMessage::NewRoute(message))) => Some(message),
             _ => None,
         }
     }
@@ -128,7 +128,7 @@ impl Netlink {
             let mut query = RouteMessage::default();
             query.header.address_family = family;
 
-            let dumped = socket::dump(&self.route_dumps, RouteNetlinkMessage::GetRoute(query), &mut |message| {
+            let dumped = socket::dump(&self.dumps, RouteNetlinkMessage::GetRoute(query), &mut |message| {
                 // A kernel without IPv6 answers with the routes of all other families. Clones are cached path MTUs.
                 if let RouteNetlinkMessage::NewRoute(message) = message
                     && message.header.address_family == family
@@ -210,8 +210,7 @@ impl Netlink {
     /// Makes an interface's new IPv6 address take packets at once. Even without duplicate address detection, the kernel
     /// adds the address's local route in `addrconf_dad_work`, which can take a second while namespaces come and go.
     pub(crate) fn add_local_route(&self, link: &KernelLink, address: Ipv6Addr) {
-        let route = RouteMessageBuilder::<Ipv6Addr>::new()
-            .destination_prefix(address, 128)
+        let route = route_to(IpAddr::from(address).into())
             .output_interface(link.index)
             .table_id(libc::RT_TABLE_LOCAL.into())
             .kind(RouteType::Local)
@@ -237,32 +236,23 @@ impl Netlink {
 }
 
 fn marker_route(to: IpNet, metric: u32) -> RouteMessage {
-    let mut route =
-        RouteMessageBuilder::<IpAddr>::new().kind(RouteType::Throw).scope(RouteScope::Link).priority(metric).build();
-    route.header.address_family = family(to.addr());
-    route.header.destination_prefix_length = to.prefix_len();
+    let mut route = route_to(to).kind(RouteType::Throw).scope(RouteScope::Link).priority(metric).build();
     route.header.tos = MARKER_ROUTE_TOS;
-    route.attributes.push(RouteAttribute::Destination(to.network().into()));
     route
 }
 
 fn route_query(to: IpAddr) -> RouteMessage {
-    let mut query = RouteMessage::default();
-    query.header.address_family = family(to);
-    query.header.destination_prefix_length = IpNet::from(to).prefix_len();
-    query.attributes.push(RouteAttribute::Destination(to.into()));
-    query
+    RouteMessageBuilder::<IpAddr>::new().destination_prefix(to, IpNet::from(to).prefix_len()).build()
+}
+
+/// The start of a static unicast route in the main table.
+pub(super) fn route_to(to: IpNet) -> RouteMessageBuilder<IpAddr> {
+    RouteMessageBuilder::<IpAddr>::new_static().destination_prefix(to.network(), to.prefix_len())
 }
 
 /// A route through a gateway of the destination's family.
 pub(super) fn via(link: &KernelLink, to: IpNet, gateway: IpAddr) -> RouteMessageBuilder<IpAddr> {
-    let mut route = RouteMessageBuilder::<IpAddr>::new().output_interface(link.index);
-    let message = route.get_mut();
-    message.header.address_family = family(gateway);
-    message.header.destination_prefix_length = to.prefix_len();
-    message.attributes.push(RouteAttribute::Destination(to.network().into()));
-    message.attributes.push(RouteAttribute::Gateway(gateway.into()));
-    route
+    route_to(to).output_interface(link.index).gateway(gateway)
 }
 
 pub(super) fn default_route(link: &KernelLink, gateway: IpAddr, table: u32) -> RouteMessage {
@@ -297,12 +287,19 @@ pub(super) fn gateways_in(attributes: &[RouteAttribute]) -> Vec<IpAddr> {
         match attribute {
             RouteAttribute::Gateway(gateway) => gateways.extend(ip(gateway)),
             RouteAttribute::MultiPath(hops) => {
-                gateways.extend(hops.iter().flat_map(|hop| gateways_in(&hop.attributes)))
+                gateways.extend(hops.iter().flat_map(|hop| &hop.attributes).filter_map(gateway_of_hop))
             }
             _ => {}
         }
     }
     gateways
+}
+
+fn gateway_of_hop(attribute: &RouteNextHopAttribute) -> Option<IpAddr> {
+    match attribute {
+        RouteNextHopAttribute::Gateway(gateway) => ip(gateway),
+        _ => None,
+    }
 }
 
 /// Reads a route from the kernel's RTM_NEWROUTE message. `None` unless it is a unicast route to an IP prefix. A message

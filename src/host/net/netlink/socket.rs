@@ -1,4 +1,5 @@
-//! Plain netlink sockets, for dumps and events of any number. The rtnetlink crate would queue them all in memory.
+//! Plain netlink sockets, for dumps and events of any number. The rtnetlink crate would queue them all in memory, and
+//! fail a whole dump for one message that it cannot decode.
 
 use std::io::{self, Read};
 use std::mem::MaybeUninit;
@@ -8,8 +9,8 @@ use std::time::Duration;
 
 use nix::sys::socket::{NetlinkAddr, bind};
 use rtnetlink::packet_core::{
-    NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload,
-    NetlinkSerializable,
+    Emitable, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage,
+    NetlinkMessagePayload, NetlinkPayload,
 };
 use socket2::{Domain, Socket, Type};
 use tokio::net::UnixDatagram;
@@ -39,47 +40,60 @@ pub(super) fn subscribe(groups: libc::c_int) -> io::Result<Socket> {
     Ok(socket)
 }
 
+/// Whether a table has changed during its dump (NLM_F_DUMP_INTR), so that rows may be missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::host) enum DumpOutcome {
+    Consistent,
+    Interrupted,
+}
+
 /// Dumps a kernel table over netlink, and gives each row to `visit`. After a break or an error, the rest of the dump
 /// stays unread, so the socket cannot be used for another.
-pub(in crate::host) fn dump<M: NetlinkSerializable + NetlinkDeserializable>(
+pub(in crate::host) fn dump<M: NetlinkMessagePayload + NetlinkDeserializable>(
     mut socket: &Socket,
     query: M,
     visit: &mut dyn FnMut(M) -> ControlFlow<()>,
-) -> io::Result<()> {
+) -> io::Result<DumpOutcome> {
     let mut request = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(query));
     request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-    request.finalize();
-    let mut buffer = vec![0; NETLINK_READ_LEN];
-    request.serialize(&mut buffer);
+    let mut encoded = Vec::new();
+    request.emit(&mut encoded).map_err(io::Error::other)?;
     socket.set_read_timeout(Some(NETLINK_DUMP_TIMEOUT))?;
-    socket.send(&buffer[..request.buffer_len()])?;
+    socket.send(&encoded)?;
 
+    let mut buffer = vec![0; NETLINK_READ_LEN];
+    let mut outcome = DumpOutcome::Consistent;
     loop {
         let length = socket.read(&mut buffer)?;
         for message in messages(&buffer[..length]) {
-            let next = match message {
+            if message.header.flags & NLM_F_DUMP_INTR != 0 {
+                outcome = DumpOutcome::Interrupted;
+            }
+            let next = match message.payload {
                 NetlinkPayload::InnerMessage(row) => visit(row),
-                NetlinkPayload::Error(e) => return Err(e.to_io()),
-                NetlinkPayload::Done(done) if done.code < 0 => return Err(io::Error::from_raw_os_error(-done.code)),
-                NetlinkPayload::Done(_) => ControlFlow::Break(()),
+                NetlinkPayload::Error(e) => return Err(io::Error::from_raw_os_error(-e.code)),
+                NetlinkPayload::Done(done) => match done.code {
+                    Some(code @ ..0) => return Err(io::Error::from_raw_os_error(-code)),
+                    _ => ControlFlow::Break(()),
+                },
                 _ => ControlFlow::Continue(()),
             };
             if next.is_break() {
-                return Ok(());
+                return Ok(outcome);
             }
         }
     }
 }
 
 /// The messages of one datagram. One that cannot be decoded, such as an exotic route, must not hide the others.
-pub(super) fn messages<M: NetlinkDeserializable>(mut datagram: &[u8]) -> impl Iterator<Item = NetlinkPayload<M>> {
+pub(super) fn messages<M: NetlinkDeserializable>(mut datagram: &[u8]) -> impl Iterator<Item = NetlinkMessage<M>> {
     let encoded = std::iter::from_fn(move || {
         let length = u32::from_ne_bytes(*datagram.first_chunk()?) as usize;
         let message = datagram.get(..length).filter(|message| !message.is_empty())?;
         datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(message)
     });
-    encoded.filter_map(|message| Some(NetlinkMessage::deserialize(message).ok()?.payload))
+    encoded.filter_map(|message| NetlinkMessage::deserialize(message).ok())
 }
 
 /// A subscription that only tells whether anything has happened since it was made.
@@ -140,4 +154,60 @@ impl KernelEvents {
 fn is_specific_route(head: [u8; ROUTE_EVENT_HEAD_LEN]) -> bool {
     let [_, _, _, _, type_0, type_1, .., prefix_len] = head;
     matches!(u16::from_ne_bytes([type_0, type_1]), libc::RTM_NEWROUTE | libc::RTM_DELROUTE) && prefix_len > 0
+}
+
+#[cfg(test)]
+mod tests {
+    use rtnetlink::packet_core::DoneMessage;
+    use rtnetlink::packet_route::RouteNetlinkMessage::{self, GetLink, NewLink};
+    use rtnetlink::packet_route::link::LinkMessage;
+
+    use super::*;
+
+    fn encoded(payload: NetlinkPayload<RouteNetlinkMessage>, flags: u16) -> Vec<u8> {
+        let mut message = NetlinkMessage::new(NetlinkHeader::default(), payload);
+        message.header.flags = flags;
+        let mut bytes = Vec::new();
+        message.emit(&mut bytes).unwrap();
+        bytes
+    }
+
+    fn row(flags: u16) -> Vec<u8> {
+        encoded(NewLink(LinkMessage::default()).into(), flags)
+    }
+
+    fn done(flags: u16) -> Vec<u8> {
+        encoded(NetlinkPayload::Done(DoneMessage::default()), flags)
+    }
+
+    /// The number of rows in a dump that the kernel answers with these datagrams.
+    fn count_rows(datagrams: &[Vec<u8>]) -> io::Result<(usize, DumpOutcome)> {
+        let (ours, kernel) = Socket::pair(Domain::UNIX, Type::DGRAM, None).unwrap();
+        for datagram in datagrams {
+            kernel.send(datagram).unwrap();
+        }
+
+        let mut rows = 0;
+        let outcome = dump(&ours, GetLink(LinkMessage::default()), &mut |_| {
+            rows += 1;
+            ControlFlow::Continue(())
+        })?;
+        Ok((rows, outcome))
+    }
+
+    #[test]
+    fn an_interrupted_dump_is_read_to_its_end() {
+        assert_eq!(count_rows(&[row(0), done(0)]).unwrap(), (1, DumpOutcome::Consistent));
+        assert_eq!(count_rows(&[row(NLM_F_DUMP_INTR), row(0), done(0)]).unwrap(), (2, DumpOutcome::Interrupted));
+        assert_eq!(count_rows(&[row(0), done(NLM_F_DUMP_INTR)]).unwrap(), (1, DumpOutcome::Interrupted));
+    }
+
+    #[test]
+    fn a_row_that_cannot_be_decoded_hides_no_other() {
+        const HEADER_LEN: u32 = 16;
+        let mut without_body = row(0)[..HEADER_LEN as usize].to_vec();
+        without_body[..4].copy_from_slice(&HEADER_LEN.to_ne_bytes());
+
+        assert_eq!(count_rows(&[[without_body, row(0), done(0)].concat()]).unwrap().0, 1);
+    }
 }

@@ -4,15 +4,15 @@ use ipnet::IpNet;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 
-use super::{Netlink, refused};
-use crate::host::error::Error;
+use super::Netlink;
+use crate::host::error::{Error, failed};
 
 impl Netlink {
     /// The subnets of all veth interfaces.
     pub(crate) fn veth_subnets(&self) -> Result<Vec<IpNet>, Error> {
         let messages = self.dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()));
         let mut veths = Vec::new();
-        for message in messages.map_err(refused("cannot list interfaces"))? {
+        for message in messages.map_err(failed("cannot list interfaces"))? {
             if let RouteNetlinkMessage::NewLink(link) = message
                 && is_veth(&link)
             {

@@ -188,7 +188,7 @@ impl InterfaceSnapshot {
     fn by_address(&self, ip: IpAddr, selection: &VtepSelection) -> Result<&KernelAddress, Error> {
         let AddressOption { flag, purpose } = selection.option();
         let why = match self.address(ip) {
-            Some(address) if address.flags.contains(Flags::Dadfailed) => {
+            Some(address) if address.flags.contains(Flags::DadFailed) => {
                 format!(
                     "the address {ip} {purpose} is also in use by another machine: change the address on one of them"
                 )
@@ -355,6 +355,6 @@ fn is_preferred(address: &KernelAddress) -> bool {
     // A secondary with a lease is the host's own: it came back after the kernel had promoted a floating address.
     let is_lease = address.net.addr().is_ipv4() && !flags.contains(Flags::Permanent);
     address.global
-        && !flags.intersects(Flags::Deprecated | Flags::Tentative | Flags::Dadfailed)
+        && !flags.intersects(Flags::Deprecated | Flags::Tentative | Flags::DadFailed)
         && (is_lease || !flags.contains(Flags::Secondary))
 }
