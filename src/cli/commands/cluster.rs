@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::net::SocketAddr;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use ipnet::Ipv4Net;
 use vxmesh_controlplane::cluster::secret::token::{ClusterTag, JoinToken as Secret, TokenError};
@@ -16,7 +16,6 @@ use crate::api;
 use crate::cli::args::parse;
 use crate::cli::output::{self, FormatArg, OutputFormat, row};
 use crate::client::{Client, path};
-use crate::host::os::text;
 
 /// Set up, join and leave a cluster
 ///
@@ -313,10 +312,20 @@ fn read_token(stream: impl BufRead, typed: bool) -> anyhow::Result<String> {
     // Far longer than a token and the text around it; bounds an endless stream.
     const MAX_TOKEN_INPUT_BYTES: u64 = 4096;
     let mut stream = stream.take(MAX_TOKEN_INPUT_BYTES);
-    let mut read = Vec::new();
+    // A line of UTF-16 can end within a character, which the decoder keeps for the next.
+    let mut decoder = encoding_rs::UTF_8.new_decoder();
+    // The decoder never grows the text, and no byte becomes more than three.
+    let mut text = String::with_capacity(3 * MAX_TOKEN_INPUT_BYTES as usize);
     loop {
-        let count = stream.read_until(b'\n', &mut read).context("cannot read the token from stdin")?;
-        let text = text::decode(&read).map_err(|why| anyhow!("cannot read the token from stdin: {why}"))?;
+        let mut line = Vec::new();
+        let count = stream.read_until(b'\n', &mut line).context("cannot read the token from stdin")?;
+        let (result, _) = decoder.decode_to_string_without_replacement(&line, &mut text, count == 0);
+        ensure!(
+            result == encoding_rs::DecoderResult::InputEmpty,
+            "the token on stdin is not valid {}: save it as UTF-8",
+            decoder.encoding().name()
+        );
+
         match Secret::parse(&text) {
             Ok(token) => return Ok(token.reveal().to_string()),
             // The token may follow.
@@ -389,7 +398,7 @@ mod tests {
         assert!(read(b" \n").unwrap_err().to_string().contains("no token on stdin"));
         let endless = io::BufReader::new(io::repeat(b'x'));
         assert_eq!(read_token(endless, false).unwrap().len(), 4096);
-        assert!(read(b"\xff").is_err());
+        assert!(read(b"\xff").unwrap_err().to_string().contains("not valid UTF-8"));
     }
 
     #[test]
@@ -399,8 +408,10 @@ mod tests {
         let open = io::BufReader::new(io::repeat(b'\n'));
         let saved = invitation(&token);
         assert_eq!(read_token(Read::chain(saved.as_bytes(), open), false).unwrap(), token.token);
-        let utf16: Vec<u8> = format!("\u{feff}{saved}").encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert_eq!(read_token(&utf16[..], false).unwrap(), token.token);
+        for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+            let utf16: Vec<u8> = format!("\u{feff}{saved}").encode_utf16().flat_map(unit).collect();
+            assert_eq!(read_token(&utf16[..], false).unwrap(), token.token);
+        }
         assert_eq!(read_token(&b"\nabc\nd"[..], true).unwrap(), "abc", "a user gets an answer");
     }
 

@@ -23,4 +23,4 @@ pub(crate) mod socket_file;
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 pub mod static_glibc;
 pub(crate) mod stderr;
-pub mod text;
+pub(crate) mod text;
