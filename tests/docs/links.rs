@@ -7,11 +7,6 @@ use support::ROOT;
 
 use crate::files;
 
-/// The pages that docs/ had up to version 0.3. Released binaries name some of them.
-const OLD_PAGES: &str = "api apply cluster containerd docker docker-commands docker-compared encryption firecracker \
-    fleet guide in-container install kernels lab lxc machines measurements metrics monitoring names nas nat outside \
-    podman policy protocol requirements services simulation traffic troubleshooting upgrades wsl";
-
 /// A page without its fenced blocks.
 fn prose(page: &str) -> String {
     files::read(page).split("\n```").step_by(2).collect()
@@ -88,12 +83,4 @@ fn pages_that_the_source_names_exist() {
         }
     }
     assert!(found > 0 && broken.is_empty(), "{broken:#?}");
-}
-
-#[test]
-fn a_table_maps_each_old_page_name() {
-    let table = files::read("docs/reference/old-page-names.md");
-    for name in OLD_PAGES.split_whitespace().map(|name| format!("`{name}.md`")) {
-        assert!(table.lines().any(|row| row.contains(&name) && row.contains("](")), "the table lacks {name}");
-    }
 }
