@@ -104,7 +104,7 @@ impl DaemonOptions {
             ("remote-capture", word(remote_capture)),
             // Bandwidth.
             ("relay-limit", json!(relay_limit.to_string())),
-            // `auto` is shown as `null`, for compatibility with the output of version 0.4.
+            // `auto` is shown as `null`, which scripts may rely on.
             ("uplink", if *uplink == UplinkMode::Auto { Value::Null } else { json!(uplink.to_string()) }),
             // Membership. `fleet` says how the host joins a cluster by itself.
             ("join", json!(fleet.as_ref().map(|fleet| &fleet.join))),

@@ -213,7 +213,7 @@ pub enum CipherSetting {
     #[serde(rename = "chacha20-poly1305")]
     #[value(name = "chacha20-poly1305")]
     ChaCha20Poly1305,
-    /// AEGIS-256X2 only; requires version 0.3 or later.
+    /// AEGIS-256X2 only.
     #[serde(rename = "aegis-256x2")]
     #[value(name = "aegis-256x2")]
     Aegis256X2,

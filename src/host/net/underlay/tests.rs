@@ -160,7 +160,7 @@ fn only_stable_addresses_are_chosen() {
         host.routes.iter_mut().for_each(|route| route.source = Some(bad));
         host.routes.retain(|route| route.destination.addr().is_ipv6() == bad.is_ipv6());
         let stable = if bad.is_ipv6() { "2001:db8::2" } else { "192.0.2.2" };
-        // Version 0.2 may have chosen it.
+        // A stored state may have it.
         for last in [None, Some(&HostUnderlay::absent(bad, 1500))] {
             for advertise in [None, Some("eth0")] {
                 assert_eq!(host.vtep(advertise, last, &[]), stable, "{net} {flags:?}");
