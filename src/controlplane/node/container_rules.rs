@@ -172,7 +172,7 @@ impl NodeState {
 
     pub(super) fn spread_own_rules(&mut self, now: Now) {
         for change in std::mem::take(&mut self.rules.own_changes) {
-            // This fails while a member runs a version without rules, which `status` reports.
+            // An endpoint whose rules are incomplete refuses the change. It stays closed, which `status` reports.
             let _ = self.change_container_rules(now, &change);
         }
     }

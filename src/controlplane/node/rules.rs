@@ -83,7 +83,7 @@ impl NodeState {
         if rules == before && !old.is_pending {
             return Ok(());
         }
-        self.check_rule_change(&before, &rules)?;
+        self.check_rule_change(subject, &before, &rules)?;
 
         // The rules of an endpoint are stored with the id of its node, the holder. If this host does not know the
         // endpoint now, the stored holder stays.
@@ -99,13 +99,19 @@ impl NodeState {
     }
 
     /// Fails if a subject's rules may not change from `before`, which is sorted, to `after`.
-    fn check_rule_change(&self, before: &[Rule], after: &[Rule]) -> Result<(), Refusal> {
+    fn check_rule_change(&self, subject: &Subject, before: &[Rule], after: &[Rule]) -> Result<(), Refusal> {
+        self.check_not_removed()?;
         // Rules can always be removed, whatever the other members run.
         if after.iter().all(|rule| before.binary_search(rule).is_ok()) {
-            return self.check_not_removed();
+            return Ok(());
         }
 
-        self.check_can_add_rules()?;
+        // This host alone enforces the rules of its own endpoints. A refusal would keep a container from restarting, or
+        // leave one of its interfaces open.
+        let is_local = matches!(subject, Subject::Endpoint(id) if self.attachments.contains_key(id));
+        if !is_local {
+            self.check_can_add_rules()?;
+        }
         check_rule_count(after.len())
     }
 

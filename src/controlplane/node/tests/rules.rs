@@ -396,6 +396,22 @@ fn rules_can_only_be_removed_while_a_too_old_member_is_up() {
 }
 
 #[test]
+fn a_container_keeps_its_rules_on_new_interfaces_while_a_too_old_member_is_up() {
+    let (mut hosts, red) = cluster();
+    let blue = create(&mut hosts[0], "blue", "10.2.0.0/24");
+    let first = Subject::Endpoint(join(&mut hosts[0], &red, 2, Labels::new(), None).id);
+    change(&mut hosts[0], &first, &["allow a.org"], &[]);
+    run_version(&mut hosts[1], "0.9.0");
+    sync(&mut hosts);
+    bring_up(&mut hosts);
+
+    let second = Subject::Endpoint(join(&mut hosts[0], &blue, 102, Labels::new(), None).id);
+
+    assert!(hosts[0].check_can_add_rules().is_err());
+    assert_eq!(texts(&hosts[0], &second), ["allow a.org"]);
+}
+
+#[test]
 fn an_absent_member_that_is_too_old_does_not_block_new_rules() {
     let (mut hosts, network) = cluster();
     let subject = Subject::Network(network);
