@@ -76,16 +76,17 @@ impl Control {
 
     /// Fails if `--remote-capture` keeps a network's frames from other hosts.
     fn check_remote_capture(&self, is_encrypted: bool) -> Result<(), Error> {
-        let (frames, value) = match self.options.remote_capture {
-            RemoteCapture::Off => ("frames", "plain"),
-            RemoteCapture::Plain if is_encrypted => ("frames on encrypted networks", "all"),
+        let frames = match self.options.remote_capture {
+            RemoteCapture::Off => "frames",
+            RemoteCapture::Plain if is_encrypted => "frames on encrypted networks",
             _ => return Ok(()),
         };
 
         let host = &self.options.name;
+        let value = if is_encrypted { "all" } else { "plain" };
         Err(Error::conflict(format!(
-            "host {host} does not allow other hosts to capture {frames}: run the capture on {host}, or restart its \
-             daemon with --remote-capture {value}"
+            "host {host} does not allow other hosts to capture {frames}: run the capture on {host}, or set \
+             remote-capture = \"{value}\" in its vxmesh.toml and restart its daemon"
         )))
     }
 }

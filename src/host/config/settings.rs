@@ -104,7 +104,7 @@ pub struct DaemonSettings {
     /// Log local containers' connections to this file as JSON lines; rotated to FILE.1 at 64 MiB
     #[arg(long, value_name = "FILE")]
     pub flow_log: Option<PathBuf>,
-    /// The traffic that root on other hosts may capture here [default: plain]
+    /// The traffic that root on other hosts may capture here [default: off]
     #[arg(long, value_enum, value_name = "NETWORKS")]
     pub remote_capture: Option<RemoteCapture>,
     /// The bandwidth limit for relaying between hosts behind NAT, such as 100mbit [default: 10gbit]
@@ -224,9 +224,9 @@ pub enum CipherSetting {
 #[serde(rename_all = "lowercase")]
 pub enum RemoteCapture {
     /// None.
+    #[default]
     Off,
     /// Frames on unencrypted networks.
-    #[default]
     Plain,
     /// Frames on all networks.
     All,

@@ -75,10 +75,31 @@ fn a_capture_of_an_encrypted_network_has_names_verdicts_and_readable_payload() {
     assert!(hosts[1].ok("events --here").contains("capture started   by=host-a   endpoint=db"));
     let refused = hosts[1].try_line("capture web");
     let sentence = "vxmesh: host host-a does not allow other hosts to capture frames on encrypted networks: \
-                    run the capture on host-a, or restart its daemon with --remote-capture all\n";
+                    run the capture on host-a, or set remote-capture = \"all\" in its vxmesh.toml and restart its \
+                    daemon\n";
     assert_eq!((refused.code, &*refused.err), (Some(1), sentence));
     hosts[1].ok("detach db");
     printer.line_with("vxmesh: ");
+}
+
+#[test]
+fn by_default_only_a_containers_own_host_captures() {
+    need!(root());
+    let fabric = Fabric::new();
+    let hosts = fabric.cluster::<2>();
+    let [own, other] = &hosts;
+
+    for (network, options, setting) in [("red", "", "plain"), ("sealed", "--opt encrypted", "all")] {
+        own.ok(format!("network create {network} {options}").trim_end());
+        wait_network(network, &hosts.each_ref());
+        let name = format!("{network}-web");
+        let _web = named(&hosts, 0, network, &name, "");
+
+        let refusal = other.try_line(&format!("capture {name}")).err;
+        assert!(refusal.contains(&format!("run the capture on {}", own.status().name)), "{refusal}");
+        assert!(refusal.contains(&format!("remote-capture = \"{setting}\"")), "{refusal}");
+        capture(own, &name);
+    }
 }
 
 #[test]

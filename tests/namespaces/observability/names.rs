@@ -1,14 +1,25 @@
 //! The names that `explain`, `ping` and `capture` take.
 
 use super::{Running, named};
+use support::cluster::wait_settled;
 use support::fabric::Fabric;
+use support::host::Host;
 use support::{root, wait_until};
+
+/// Two hosts, which let each other capture.
+fn capturable_cluster(fabric: &Fabric) -> [Host; 2] {
+    let start = |number| Host::start(fabric.plug(number), Fabric::vtep(number), &["--remote-capture", "plain"]);
+    let hosts = [1, 2].map(start);
+    hosts[1].join(&hosts[0]);
+    wait_settled(&hosts.each_ref());
+    hosts
+}
 
 #[test]
 fn a_service_stands_for_a_backend_only_where_nothing_is_changed() {
     need!(root());
     let fabric = Fabric::new();
-    let hosts = fabric.cluster::<2>();
+    let hosts = capturable_cluster(&fabric);
     let [here, there] = &hosts;
     there.ok("network create blue");
     there.ok("service create web --network blue");
@@ -47,7 +58,7 @@ fn a_service_stands_for_a_backend_only_where_nothing_is_changed() {
 fn an_alias_selects_its_container_and_never_the_id_of_another() {
     need!(root());
     let fabric = Fabric::new();
-    let hosts = fabric.cluster::<2>();
+    let hosts = capturable_cluster(&fabric);
     let [here, _] = &hosts;
     here.ok("network create shop");
     here.ok("service create front --network shop --alias www");

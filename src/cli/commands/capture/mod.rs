@@ -31,8 +31,8 @@ const MAX_FRAME_LEN: usize = 1 << 20;
 /// Shows packets as the container sees them, so encrypted networks appear in plaintext. Each packet is annotated with
 /// names and vxmesh's verdict. The capture covers all of the container's networks and runs until Ctrl-C.
 ///
-/// Requires root. Traffic on an encrypted network can only be captured on the container's own host, unless that host's
-/// daemon runs with `--remote-capture all`.
+/// Requires root. Run it on the container's own host, unless that host's `remote-capture` setting lets other hosts
+/// capture there.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
