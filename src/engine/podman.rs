@@ -15,8 +15,7 @@ use crate::host::config::user_dirs::UserDirs;
 /// vxmesh's drop-in for containers.conf.
 const PODMAN_DROP_IN: &str = "/etc/containers/containers.conf.d/vxmesh.conf";
 /// By default, Podman binds each published port to reserve it, which would keep vxmesh from listening there.
-const PODMAN_DROP_IN_TEXT: &str =
-    "# vxmesh opens the published ports, on all hosts.\n[engine]\nenable_port_reservation = false\n";
+const PODMAN_DROP_IN_TEXT: &str = "# vxmesh opens the published ports.\n[engine]\nenable_port_reservation = false\n";
 /// Identifies a drop-in that vxmesh has written.
 const PODMAN_DROP_IN_MARKER: &str = "# vxmesh opens the published ports";
 /// Where netavark looks for plug-ins.

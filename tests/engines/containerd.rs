@@ -127,11 +127,8 @@ fn pods_of_two_hosts_are_on_one_network() {
     let visitor = Pod::start(&b, "visitor", None);
     assert!(visitor.run("get shop").starts_with("shop 10.9.0."));
     assert!(shop.run("get visitor").starts_with("visitor 10.9.0."));
-    for host in [&a, &b] {
-        let url = format!("http://{}:8080/cgi-bin/page", host.address());
-        let page = underlay.run(&format!("curl --silent --show-error --max-time 9 {url}"));
-        assert_eq!(page, "shop 192.0.2.254");
-    }
+    let page_at = |host: &Host| underlay.run(&format!("curl -s -m 9 {}:8080/cgi-bin/page || true", host.address()));
+    assert_eq!([&a, &b].map(page_at), ["shop 192.0.2.254", ""], "a hostPort opens only on the pod's host");
     // The host probes its pods.
     let address = shop.run("hostname -i");
     let page = a.run(&format!("curl --silent --max-time 9 http://{address}/cgi-bin/page"));

@@ -82,22 +82,16 @@ fn containers_of_two_podmans_are_on_one_network() {
     run(&a, "-d --name shop --hostname shop --ip 10.9.0.77 -p 8080:80 busybox web");
     let page = run(&b, "--rm busybox get shop");
     assert!(page.starts_with("shop 10.9.0."), "{page}");
-    // The port is open on both hosts, and the container sees the client's address.
-    for host in [&a, &b] {
-        let url = format!("http://{}:8080/cgi-bin/page", host.address());
-        let page = underlay.run(&format!("curl --silent --show-error --max-time 9 {url}"));
-        assert_eq!(page, "shop 192.0.2.254");
-    }
-    // The other host's port leads to its own container, while it has one.
-    let answers = |host: &Host, name| {
-        let ask = format!("curl -s --max-time 9 {}:8080/cgi-bin/page || true", host.address());
-        wait_until(name, || underlay.run(&ask).starts_with(name));
-    };
+    // Each host opens the port only for its own container, which sees the client's address.
+    let page_at = |host: &Host| underlay.run(&format!("curl -s -m 9 {}:8080/cgi-bin/page || true", host.address()));
+    assert_eq!([&a, &b].map(page_at), ["shop 192.0.2.254", ""]);
     run(&b, "-d --name twin --hostname twin -p 8080:80 busybox web");
-    answers(&b, "twin");
-    answers(&a, "shop");
+    assert_eq!([&a, &b].map(page_at), ["shop 192.0.2.254", "twin 192.0.2.254"]);
+    let third = "podman run --cgroup-parent /$CGROUP --network web -p 8080:80 busybox true";
+    b.refuses(third, "is already published by endpoint twin");
     b.run("podman rm --force --time 0 twin");
-    answers(&b, "shop");
+    wait_until("the port is closed", || page_at(&b).is_empty());
+
     a.run("podman restart --time 0 shop");
     let address = a.run("podman exec shop ip -4 -o address show eth0");
     assert!(address.contains("10.9.0.77/"), "{address}");

@@ -142,12 +142,12 @@ impl Published {
         Published { published, target, protocol, mode: PublishMode::Ingress, bind: None }
     }
 
-    /// A container's port as Podman and CNI name it. An unspecified `host_ip` stands for all addresses. Every host has
-    /// the loopback addresses, and a user who names one means that of the container's host.
+    /// A container's port as Podman and CNI name it, which opens only on the container's host. An unspecified `host_ip`
+    /// stands for all addresses.
     #[doc(hidden)]
     pub fn at_host_ip(self, host_ip: Option<IpAddr>) -> Published {
-        let port = Published { bind: host_ip.filter(|ip| !ip.is_unspecified()).map(Bind::Address), ..self };
-        Published { mode: if port.is_on_loopback() { PublishMode::Host } else { port.mode }, ..port }
+        let bind = host_ip.filter(|ip| !ip.is_unspecified()).map(Bind::Address);
+        Published { mode: PublishMode::Host, bind, ..self }
     }
 
     #[doc(hidden)]

@@ -3,6 +3,7 @@
 use super::{Reader, hosts};
 use crate::podman::{can_run, can_run_newer, prepare, prepare_newer};
 use support::engines::{Host, Underlay};
+use support::wait_until;
 
 const REPLACED: [(&str, &str); 1] = [
     // Cgroups outlive a test that fails. The host removes those below its own.
@@ -32,11 +33,12 @@ fn start(page: &mut Reader, underlay: &Underlay, [a, b]: [&Host; 2]) {
     let shop = a.run("podman exec shop hostname");
     let seen = page.run(b);
     assert!(seen.starts_with(&format!("{shop} 10.")), "{seen}");
-    for host in [a, b] {
-        let url = format!("http://{}:8080", host.address());
-        let seen = underlay.run(&format!("curl --silent --show-error --max-time 9 {url}"));
-        assert_eq!(seen, format!("{shop} 192.0.2.254"));
-    }
+    let page_at = |host: &Host, port| underlay.run(&format!("curl -s -m 9 {}:{port} || true", host.address()));
+    assert_eq!([a, b].map(|host| page_at(host, 8080)), [format!("{shop} 192.0.2.254"), String::new()]);
+
+    page.run(a);
+    let site = format!("{} 192.0.2.254", a.run("podman exec site-1 hostname"));
+    wait_until("all hosts answer", || [a, b].into_iter().all(|host| page_at(host, 8081) == site));
 }
 
 /// Follows the page's section about containers that Podman gives no network.

@@ -85,7 +85,10 @@ fn two_users_without_root_follow_the_page() {
     assert!(seen.starts_with(&format!("{shop} 10.")) && seen.ends_with("site 203.0.113.5"), "{seen}");
     assert!(!zone.asked().iter().any(|name| name.contains("other")), "{:?}", zone.asked());
     assert!(page_at(&underlay, a, 8080).starts_with(&shop));
-    assert_eq!(page_at(&underlay, b, 8080), format!("{shop} 192.0.2.254"));
+    assert_eq!(page_at(&underlay, b, 8080), "");
+    a.run(&page.next());
+    let site = format!("{} 192.0.2.254", a.run("podman exec site-1 hostname"));
+    wait_until("all hosts answer", || [a, b].into_iter().all(|user| page_at(&underlay, user, 8081) == site));
     for user in [a, b] {
         user.await_success("vxmesh status --check");
         user.run("vxmesh status --all | grep 'vxmesh0 *off *needs root'; ! ip link show vxmesh0");
@@ -100,8 +103,11 @@ fn two_users_without_root_follow_the_page() {
     // The unit's main process is the daemon itself, and the container keeps its interface.
     a.run("systemctl --user reload vxmesh; systemctl --user restart vxmesh");
     a.run(r#"vxmesh status --all | grep "process *$(systemctl --user show -P MainPID vxmesh)$""#);
-    wait_until("the port answers again", || page_at(&underlay, b, 8080).starts_with(&shop));
+    wait_until("the port answers again", || page_at(&underlay, b, 8081) == site);
+    a.run("podman rm --force --time 0 site-1; podman run -d --name meshed --network none nginx");
+    a.run("vxmesh attach web --name meshed --pid $(podman inspect --format '{{.State.Pid}}' meshed) --publish 8082:80");
     a_new_user_namespace_needs_a_restart(&underlay, b);
+    a.run("vxmesh detach meshed; podman rm --force --time 0 meshed");
 
     a.run("podman run --detach --name sidecar --network container:shop --label vxmesh.deny=any busybox sleep 1000");
     await_problem(a, "label_not_in_force", &["sidecar"]);
@@ -145,16 +151,16 @@ fn what_needs_root_says_so(user: &User<'_>) {
     user.refuses("vxmesh daemon --docker", "needs the vxmesh daemon to run as root");
 }
 
-/// The container takes port 8080, which has led to the other host so far.
+/// The container takes port 8082, which has led to the other host so far.
 fn a_new_user_namespace_needs_a_restart(underlay: &Underlay, user: &User<'_>) {
-    let run = "podman run -d --replace --name own --hostname own --network web -p 8080:80 nginx";
+    let run = "podman run -d --replace --name own --hostname own --network web -p 8082:80 nginx";
     user.run("podman system migrate");
     user.refuses(run, "restart the daemon");
     user.stop_daemon();
     user.start_daemon();
-    wait_until("the port leads to the other host", || page_at(underlay, user, 8080).ends_with(" 192.0.2.254"));
+    wait_until("the port leads to the other host", || page_at(underlay, user, 8082).ends_with(" 192.0.2.254"));
     user.run(run);
-    wait_until("the port leads to this host's container", || page_at(underlay, user, 8080).starts_with("own "));
+    wait_until("the port leads to this host's container", || page_at(underlay, user, 8082).starts_with("own "));
     assert_eq!(user.run("podman exec own wget -qO- http://example.org"), "site 203.0.113.5");
 }
 

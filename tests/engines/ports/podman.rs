@@ -48,12 +48,18 @@ fn ports_and_names_work_beside_other_networks() {
         // The bridge's own rule leads the port to the container's address there.
         host.run(&format!("podman network connect local {name}"));
         answers(&underlay, host, port, name);
-        answers(&underlay, other, port, name);
+
+        // A service's clients at another host get their replies too.
+        let backend = format!("{name}-backend");
+        host.run(&format!("vxmesh service create {name}-site --network web --publish {}:80", port + 100));
+        let options = format!("--name {backend} --hostname {backend} --label vxmesh.service={name}-site");
+        host.run(&format!("{RUN} {options} --network web busybox web; podman network connect local {backend}"));
+        answers(&underlay, other, port + 100, &backend);
     }
     names_beside_a_bridge(netavark);
 
     cni.run(&format!("podman network disconnect local old; {} sh -ec '{VPN}'", inside("old")));
-    answers(&underlay, netavark, 8081, "old");
+    answers(&underlay, cni, 8081, "old");
     for host in [netavark, cni] {
         eventually(host, "vxmesh status --check");
     }
@@ -65,16 +71,14 @@ fn two_networks(underlay: &Underlay, [host, other]: [&Host; 2], name: &str, port
     let loopback = format!("-p 127.0.0.1:{private}:80");
     host.run(&format!("{RUN} --name {name} --hostname {name} --network web,back -p {port}:80 {loopback} busybox web"));
     answers(underlay, host, port, name);
-    // The other host knows the container by now.
-    answers(underlay, other, port, name);
-    assert!(is_on_loopback(host, private) && !is_on_loopback(other, private));
+    eventually(other, &format!("vxmesh endpoint ls | grep {name}"));
+    assert!(is_on_loopback(host, private) && !is_on_loopback(other, private) && !is_on_loopback(other, port));
     host.refuses(&format!("{RUN} --network web {loopback} busybox web"), "is already published by endpoint");
     assert!(!host.has_problem("port*", &[]));
     assert!(!host.run("vxmesh status").contains("published port"));
     for change in ["disconnect web", "connect web", "disconnect back"] {
         host.run(&format!("podman network {change} {name}"));
         answers(underlay, host, port, name);
-        answers(underlay, other, port, name);
     }
 }
 

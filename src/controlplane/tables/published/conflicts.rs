@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::owner::PortPublisher;
 use super::siblings::repeats_ports;
 use crate::compact::CollectBTree;
-use crate::tables::{AUTO_PORT_RANGE, Id, Protocol, Published, Refusal, Tables};
+use crate::tables::{AUTO_PORT_RANGE, EndpointLocation, Id, Protocol, Published, Refusal, Tables};
 
 /// Published ports with their owners, by protocol and number: only ports with the same ones can clash.
 type PortsByNumber<'a> = BTreeMap<(Protocol, Option<u16>), Vec<(Option<PortPublisher<'a>>, &'a Published)>>;
@@ -26,13 +26,17 @@ fn already_published(port: &Published, owner: PortPublisher<'_>) -> Refusal {
     Refusal::Conflict(format!("port {number}/{protocol} is already published by {}: choose another", owner.name()))
 }
 
-/// Fails if one of `ports` clashes with one that is `taken`, or with another of `ports`.
-fn check_clashes<'a>(ports: &'a [Published], mut taken: PortsByNumber<'a>) -> Result<(), Refusal> {
+/// Fails if one of `ports` conflicts with one that is `taken`, or with another of `ports`.
+fn check_conflicts<'a>(
+    ports: &'a [Published],
+    mut taken: PortsByNumber<'a>,
+    conflict: fn(&Published, &Published) -> bool,
+) -> Result<(), Refusal> {
     // Each new port joins the index with `None` as its owner, which tells a duplicate within `ports` from a clash
     // with a rival.
     for port in ports {
         let same = taken.entry((port.protocol, port.published)).or_default();
-        match same.iter().find(|(_, other)| other.clashes_with(port)) {
+        match same.iter().find(|(_, other)| conflict(other, port)) {
             None => same.push((None, port)),
             Some((None, _)) => {
                 return Err(Refusal::Invalid(format!(
@@ -40,19 +44,6 @@ fn check_clashes<'a>(ports: &'a [Published], mut taken: PortsByNumber<'a>) -> Re
                 )));
             }
             Some((Some(other), _)) => return Err(already_published(port, *other)),
-        }
-    }
-    Ok(())
-}
-
-/// Fails if a port overlaps one that is `taken`, and either is bound to a loopback address.
-fn check_loopback_ports(ports: &[Published], taken: &PortsByNumber<'_>) -> Result<(), Refusal> {
-    for port in ports {
-        let mut same_number = taken.get(&(port.protocol, port.published)).into_iter().flatten();
-        let clash =
-            same_number.find(|(_, other)| other.overlaps(port) && (port.is_on_loopback() || other.is_on_loopback()));
-        if let Some((Some(owner), _)) = clash {
-            return Err(already_published(port, *owner));
         }
     }
     Ok(())
@@ -88,10 +79,20 @@ impl Tables {
 
         let is_rival = |other: &PortPublisher<'_>| !other.is_elsewhere() && !siblings.contains(other.id());
         self.assign_and_check(ports, is_rival)?;
+        if ports.is_empty() {
+            return Ok(());
+        }
 
         // Ports of `mode=host` never clash, since a scheduler may keep them apart. These are on one host.
-        let taken = by_number(self.publishers().filter(|other| other.is_here() && is_rival(other)));
-        check_loopback_ports(ports, &taken)
+        let taken = by_number(self.publishers().filter(|other| is_rival(other) && self.has_container_here(*other)));
+        check_conflicts(ports, taken, Published::overlaps)
+    }
+
+    /// Whether this host opens the owner's ports of `mode=host`, or will once a backend is ready.
+    fn has_container_here(&self, owner: PortPublisher<'_>) -> bool {
+        let PortPublisher::Service(service) = owner else { return owner.is_here() };
+        let mut backends = service.networks.iter().flat_map(|network| self.backends_on(&service.id, *network));
+        backends.any(|backend| backend.holder == EndpointLocation::Here)
     }
 
     /// Chooses a host port for each of the `ports` to publish that has none, and checks for conflicts. Fails if two of
@@ -115,7 +116,7 @@ impl Tables {
         let candidates =
             self.publishers().filter(|other| other.published().iter().any(|port| numbers.contains(&port.published)));
         let taken = by_number(candidates.filter(is_rival));
-        check_clashes(ports, taken)
+        check_conflicts(ports, taken, Published::clashes_with)
     }
 
     /// Chooses the lowest free numbers for ports that have none.

@@ -3,17 +3,21 @@
 //! Podman and CNI name all of a container's ports in their call for each network. Each endpoint keeps them, so they
 //! outlive any one network, and one endpoint at a time gets the clients.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::owner::PortPublisher;
-use crate::compact::OrderBy;
+use crate::compact::{CollectBTree, OrderBy};
 use crate::tables::{EndpointRecord, Id, NetworkRecord, Published, Tables};
 
-/// Whether an endpoint belongs to this container, and publishes exactly these ports, in any order.
+/// Whether an endpoint belongs to this container, and publishes exactly these ports, in any order. Their mode does not
+/// count: a container that has run since 0.10 has them on all hosts, and may still join another network.
 pub(super) fn repeats_ports(endpoint: &EndpointRecord, container: Option<&str>, ports: &[Published]) -> bool {
+    let without_mode = |ports: &[Published]| {
+        ports.iter().map(|port| (port.published, port.target, port.protocol, port.bind.clone())).into_set()
+    };
     container.is_some()
         && endpoint.container.as_deref() == container
-        && BTreeSet::from_iter(&endpoint.published) == BTreeSet::from_iter(ports)
+        && without_mode(&endpoint.published) == without_mode(ports)
 }
 
 impl Tables {

@@ -116,6 +116,50 @@ fn a_port_with_mode_host_leads_to_this_hosts_container() {
     assert_eq!(called, ["127.0.0.1:80", "192.0.2.1:80", "198.51.100.1:80", "[fe80::1]:80"]);
 }
 
+/// A container of Podman with `-p NUMBER:80`.
+fn container_with_port(name: &str, address: &str, number: u16) -> NewEndpoint {
+    let published = vec![Published::tcp(number, 80).at_host_ip(None)];
+    NewEndpoint { published, container: Some(name.to_owned()), ..at(name, &[address]) }
+}
+
+#[test]
+fn a_containers_own_port_is_taken_on_its_host_only() {
+    let mut tables = web();
+    let published = container_with_port("far", "10.1.0.9", 5432).published;
+    tables.put_endpoint(EndpointRecord { published, ..remote(1, 9, "far", &["10.1.0.9"], "192.0.2.2") });
+    assert!(tables.published_port_states(&own()).iter().all(|state| state.bindings.is_err()));
+
+    add(&mut tables, 1, 10, container_with_port("db", "10.1.0.10", 5432)).unwrap();
+    let second = container_with_port("twin", "10.1.0.11", 5432);
+    refused(add(&mut tables, 1, 11, second), "port 5432/tcp is already published by endpoint db");
+
+    let mut twice = container_with_port("twice", "10.1.0.11", 6379);
+    twice.published.push(twice.published[0].clone());
+    refused(add(&mut tables, 1, 11, twice), "is published twice");
+}
+
+#[test]
+fn a_services_port_with_mode_host_is_taken_where_it_has_a_backend() {
+    let mut tables = web();
+    let port = Published { mode: PublishMode::Host, ..Published::tcp(80, 8080) };
+    publish(&mut tables, std::slice::from_ref(&port));
+    tables.assign_local_ports(&mut [port.clone()]).unwrap();
+
+    join(&mut tables, 10, 2);
+    refused(tables.assign_local_ports(&mut [port]), "is already published by service shop");
+}
+
+#[test]
+fn a_container_with_a_port_on_all_hosts_joins_another_network() {
+    let mut tables = web();
+    let of_0_10 =
+        NewEndpoint { published: vec![Published::tcp(5432, 80)], ..container_with_port("db", "10.1.0.10", 1) };
+    add(&mut tables, 1, 10, of_0_10).unwrap();
+
+    let again = NewEndpoint { container: Some("db".into()), ..container_with_port("db-2", "10.1.0.11", 5432) };
+    add(&mut tables, 1, 11, again).unwrap();
+}
+
 #[test]
 fn a_port_is_bound_to_an_address_or_an_interface() {
     let mut tables = web();
