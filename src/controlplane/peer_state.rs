@@ -49,7 +49,7 @@ impl PeerState {
     }
 
     /// Whether a container leaves its new clients to a replica whose host is in the state `rival`.
-    pub fn yields_to(self, rival: PeerState) -> bool {
+    pub(crate) fn yields_to(self, rival: PeerState) -> bool {
         self.preference() > rival.preference()
     }
 

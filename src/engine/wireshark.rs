@@ -8,7 +8,7 @@ use anyhow::Context;
 use super::steps::{InstallSteps, is_own_link, link, remove};
 
 /// The binary acts as an extcap if it is invoked under this name.
-pub const EXTCAP_LINK_NAME: &str = "vxmesh-extcap";
+pub(crate) const EXTCAP_LINK_NAME: &str = "vxmesh-extcap";
 
 /// Makes the link, unless it is there.
 pub fn install(steps: &InstallSteps<'_>) -> anyhow::Result<()> {

@@ -44,7 +44,7 @@ pub struct TransferResult {
 
 impl TransferResult {
     /// Throughput in 10⁹ bits a second.
-    pub fn gbit_per_second(&self) -> f64 {
+    pub(crate) fn gbit_per_second(&self) -> f64 {
         self.bytes as f64 * 8.0 / self.elapsed.as_secs_f64().max(1e-9) / 1e9
     }
 }

@@ -110,12 +110,12 @@ impl LabGuard {
 
     /// Kills the processes and removes the directory. Ignores errors, since no caller could do
     /// more.
-    pub fn clean(&self) {
+    pub(crate) fn clean(&self) {
         self.held().clean();
     }
 
     /// Calls [`LabGuard::clean`], and exits. The lock stays held, so no child can be spawned in between.
-    pub fn clean_and_exit(&self, code: i32) -> ! {
+    pub(crate) fn clean_and_exit(&self, code: i32) -> ! {
         let mut held = self.held();
         held.clean();
         std::process::exit(code)

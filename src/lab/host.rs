@@ -57,7 +57,7 @@ impl LabHost {
     }
 
     /// The path of the daemon's log.
-    pub fn log_path(&self) -> PathBuf {
+    pub(crate) fn log_path(&self) -> PathBuf {
         self.directory.join("log")
     }
 
@@ -128,7 +128,7 @@ impl LabHost {
     }
 
     /// Waits until `wish` accepts the daemon's status.
-    pub fn await_status(&self, wish: impl Fn(&Status) -> bool) -> anyhow::Result<Status> {
+    pub(crate) fn await_status(&self, wish: impl Fn(&Status) -> bool) -> anyhow::Result<Status> {
         let seen = until(LAB_DAEMON_TIMEOUT, || self.status().ok().filter(&wish));
         seen.with_context(|| format!("timed out waiting for the expected status of {}", self.name))
     }
@@ -149,7 +149,7 @@ impl LabHost {
     }
 
     /// The last lines of the daemon's log.
-    pub fn log_tail(&self, lines: usize) -> Vec<String> {
+    pub(crate) fn log_tail(&self, lines: usize) -> Vec<String> {
         let log = fs::read(self.log_path()).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
         let skip = log.lines().count().saturating_sub(lines);

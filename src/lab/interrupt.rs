@@ -18,7 +18,7 @@ impl BlockedSignals {
     }
 
     /// Calls `react` on a new thread when a signal arrives.
-    pub fn on_arrival(self, react: impl FnOnce() + Send + 'static) {
+    pub(crate) fn on_arrival(self, react: impl FnOnce() + Send + 'static) {
         thread::spawn(move || {
             // `wait` only fails for a set without valid signals.
             if self.0.wait().is_ok() {

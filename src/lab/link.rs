@@ -90,7 +90,7 @@ pub(super) fn set_up(namespace: &Namespace, ifname: &str) -> io::Result<()> {
 }
 
 /// Makes an interface a port of a bridge in the same namespace.
-pub fn enslave(namespace: &Namespace, port: &str, bridge: &str) -> io::Result<()> {
+pub(crate) fn enslave(namespace: &Namespace, port: &str, bridge: &str) -> io::Result<()> {
     with(namespace, bridge, |netlink, link| {
         let change = LinkUnspec::new_with_name(port).controller(link.index).build();
         Ok(netlink.change(change, format!("cannot add {port} to the bridge {bridge}"))?)
@@ -103,19 +103,19 @@ pub fn add_address(namespace: &Namespace, ifname: &str, address: IpNet) -> io::R
 }
 
 /// Adds an on-link route for a prefix.
-pub fn add_link_route(namespace: &Namespace, ifname: &str, prefix: IpNet) -> io::Result<()> {
+pub(crate) fn add_link_route(namespace: &Namespace, ifname: &str, prefix: IpNet) -> io::Result<()> {
     with(namespace, ifname, |netlink, link| netlink.put_route(link_route(link, prefix)))
 }
 
 /// Adds a default route.
-pub fn add_gateway(namespace: &Namespace, gateway: Ipv4Addr) -> io::Result<()> {
+pub(crate) fn add_gateway(namespace: &Namespace, gateway: Ipv4Addr) -> io::Result<()> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(gateway).build();
     namespace.run_io(|| Netlink::open()?.put_route(route))
 }
 
 /// Adds an on-link host route with the congestion control cubic (RTAX_CC_ALGO), whatever the system's default is. Does
 /// nothing if the kernel has no cubic.
-pub fn use_cubic(namespace: &Namespace, ifname: &str, to: IpAddr) -> io::Result<()> {
+pub(crate) fn use_cubic(namespace: &Namespace, ifname: &str, to: IpAddr) -> io::Result<()> {
     with(namespace, ifname, |netlink, link| {
         let mut route = link_route(link, to.into());
         let cubic = RouteMetric::CcAlgo("cubic".to_owned());
@@ -128,12 +128,12 @@ pub fn use_cubic(namespace: &Namespace, ifname: &str, to: IpAddr) -> io::Result<
 }
 
 /// Adds a static neighbour entry.
-pub fn add_neighbour(namespace: &Namespace, ifname: &str, ip: IpAddr, mac: Mac) -> io::Result<()> {
+pub(crate) fn add_neighbour(namespace: &Namespace, ifname: &str, ip: IpAddr, mac: Mac) -> io::Result<()> {
     with(namespace, ifname, |netlink, link| Ok(netlink.add_neighbour(link, ip, mac)?))
 }
 
 /// Sets an interface's MTU.
-pub fn set_mtu(namespace: &Namespace, ifname: &str, mtu: u32) -> io::Result<()> {
+pub(crate) fn set_mtu(namespace: &Namespace, ifname: &str, mtu: u32) -> io::Result<()> {
     let mtu = mtu.try_into().map_err(io::Error::other)?;
     with(namespace, ifname, |netlink, link| Ok(netlink.set_mtu(link, mtu)?))
 }

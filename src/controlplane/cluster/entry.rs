@@ -21,7 +21,7 @@ pub use vxmesh_datapath::core::node_id::{NodeId, NodeSignature};
 impl SignedEntry {
     /// The merge rule: whether this entry replaces `other`, an entry with the same key. Last writer wins, with
     /// exceptions for services and admissions. The order is total, so replicas converge whatever the order of arrival.
-    pub fn supersedes(&self, other: &SignedEntry) -> bool {
+    pub(crate) fn supersedes(&self, other: &SignedEntry) -> bool {
         self.merge_rank() > other.merge_rank()
     }
 
@@ -110,7 +110,7 @@ impl EntryKey {
     /// The least key.
     pub(crate) const FIRST: EntryKey = EntryKey::Member(NodeId([0; 32]));
     /// The greatest [`EntryKey::Member`]. Keys of all other kinds are greater.
-    pub const LAST_MEMBER: EntryKey = EntryKey::Member(NodeId([0xff; 32]));
+    pub(crate) const LAST_MEMBER: EntryKey = EntryKey::Member(NodeId([0xff; 32]));
 
     /// Returns the only node that may write this key, or `None` if every member may.
     pub fn owner(&self) -> Option<NodeId> {

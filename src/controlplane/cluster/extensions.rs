@@ -22,7 +22,7 @@ pub trait ExtensionContent: Serialize + DeserializeOwned {
 
 /// The addresses that an endpoint may use besides its own. The extension has the endpoint's owner and id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AllowedAddresses {
+pub(crate) struct AllowedAddresses {
     /// Single addresses and whole networks.
     pub prefixes: Vec<IpNet>,
 }

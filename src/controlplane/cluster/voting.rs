@@ -54,7 +54,7 @@ pub struct MembershipChange {
 
 impl MembershipChange {
     /// Returns a change by `successor` that removes nobody.
-    pub fn of_voters(successor: NodeId, voters: BTreeSet<NodeId>) -> MembershipChange {
+    pub(crate) fn of_voters(successor: NodeId, voters: BTreeSet<NodeId>) -> MembershipChange {
         MembershipChange { removed: BTreeSet::new(), reason: RemovalReason::Command, successor, voters }
     }
 }
@@ -95,7 +95,7 @@ pub fn is_majority(count: usize, voters: &BTreeSet<NodeId>) -> bool {
 ///
 /// Classic Paxos always adopts the latest accepted value. Here it is dropped if the promises show that no quorum can
 /// have accepted it, so that one compromised voter cannot block decisions by claiming a vote.
-pub fn must_repeat<'a>(
+pub(crate) fn must_repeat<'a>(
     voters: &BTreeSet<NodeId>,
     promises: impl Iterator<Item = &'a AcceptorState> + Clone,
 ) -> Option<&'a MembershipChange> {

@@ -26,7 +26,7 @@ pub const MAX_PENDING_QUERIES: usize = 1024;
 /// The most pending queries of one client, so that others still get answers while it floods.
 pub const MAX_PENDING_QUERIES_PER_CLIENT: usize = 128;
 /// Once so many clients have failures at a resolver, those whose backoff has expired are forgotten.
-pub const MAX_CLIENT_BACKOFFS: usize = 4096;
+pub(crate) const MAX_CLIENT_BACKOFFS: usize = 4096;
 /// The timeout of one attempt.
 pub const UPSTREAM_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout of all attempts together. Most clients retry after five seconds, and should get an error before that.
@@ -37,7 +37,7 @@ pub const UPSTREAM_TOTAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// first one may have asked for names that no resolver can answer.
 const FAILURES_BEFORE_BACKOFF: u32 = 3;
 /// The backoff of a failing resolver.
-pub const UPSTREAM_BACKOFF: Duration = Duration::from_secs(2);
+pub(crate) const UPSTREAM_BACKOFF: Duration = Duration::from_secs(2);
 const UPSTREAM_DNS_PORT: u16 = 53;
 
 /// Attempts per resolver and query, since datagrams get lost.

@@ -99,7 +99,7 @@ impl Tables {
     }
 
     /// Removes an endpoint's record. Returns whether there was one.
-    pub fn remove_endpoint(&mut self, endpoint: &Id) -> bool {
+    pub(crate) fn remove_endpoint(&mut self, endpoint: &Id) -> bool {
         if self.remove_reservation(endpoint) {
             return true;
         }
@@ -175,7 +175,7 @@ impl Tables {
     }
 
     /// Adds a foreign VTEP; adding it again changes nothing.
-    pub fn add_foreign(&mut self, network: &Id, vtep: IpAddr) -> Result<(), Refusal> {
+    pub(crate) fn add_foreign(&mut self, network: &Id, vtep: IpAddr) -> Result<(), Refusal> {
         self.underlay.check_vtep(vtep)?;
         if let Some(encrypted) = self.networks.get(network).filter(|n| n.encrypted()) {
             return Err(Refusal::Conflict(format!(
@@ -189,7 +189,7 @@ impl Tables {
         Ok(())
     }
 
-    pub fn remove_foreign(&mut self, network: &Id, vtep: IpAddr) -> Result<(), Refusal> {
+    pub(crate) fn remove_foreign(&mut self, network: &Id, vtep: IpAddr) -> Result<(), Refusal> {
         let gone = self.foreign.get_mut(network).is_some_and(|all| all.remove(&vtep));
         if !gone {
             let name = self.network_name(network);

@@ -105,7 +105,7 @@ impl EndpointRecord {
     }
 
     /// The single addresses in a network's subnets that the endpoint may use besides its own.
-    pub fn shared_addresses(&self, network: &NetworkRecord) -> Vec<IpAddr> {
+    pub(crate) fn shared_addresses(&self, network: &NetworkRecord) -> Vec<IpAddr> {
         let single = self.allowed.iter().filter_map(|prefix| single(*prefix));
         single.filter(|ip| network.pool_of(*ip).is_some()).collect()
     }

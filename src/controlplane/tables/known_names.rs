@@ -14,7 +14,7 @@ const MAX_KNOWN_NAMES: usize = 10_000;
 
 impl Tables {
     /// Remembers the names of an endpoint or a service. Returns whether one is new.
-    pub fn note_names<'a>(&mut self, network: &Id, names: impl IntoIterator<Item = &'a String>) -> bool {
+    pub(crate) fn note_names<'a>(&mut self, network: &Id, names: impl IntoIterator<Item = &'a String>) -> bool {
         let known = self.known.entry(*network).or_insert_with(|| CowMap::new(self.seed));
         let mut new = false;
         for name in names {

@@ -13,7 +13,7 @@ use crate::compact::CollectBTree;
 impl Tables {
     /// Sets the path MTU to another VTEP, in bytes of underlay packet; `None` if it is unknown. The
     /// next [`Tables::plan`] follows on all networks with this VTEP.
-    pub fn set_path_mtu(&mut self, vtep: IpAddr, mtu: Option<u16>) {
+    pub(crate) fn set_path_mtu(&mut self, vtep: IpAddr, mtu: Option<u16>) {
         let before = match mtu {
             Some(mtu) => self.path_mtus.insert(vtep, mtu),
             None => self.path_mtus.remove(&vtep),
@@ -43,7 +43,7 @@ impl Tables {
     }
 
     /// Sets which hosts are behind NAT. Returns whether that has changed.
-    pub fn set_hidden(&mut self, hidden: HiddenHosts) -> bool {
+    pub(crate) fn set_hidden(&mut self, hidden: HiddenHosts) -> bool {
         let is_changed = *self.hidden != hidden;
         if is_changed {
             self.hidden = Arc::new(hidden);

@@ -12,7 +12,7 @@ use crate::peer_state::PeerState;
 
 impl Tables {
     /// Sets the states of the other hosts, by VTEP. Returns whether that changes anything for an endpoint.
-    pub fn set_peer_states(&mut self, states: BTreeMap<IpAddr, PeerState>) -> bool {
+    pub(crate) fn set_peer_states(&mut self, states: BTreeMap<IpAddr, PeerState>) -> bool {
         // A large cluster's hosts come up one by one, and must not each cost a pass over all endpoints.
         let is_impaired = |(_, state): &(&IpAddr, &PeerState)| **state > PeerState::Presumed;
         if states.iter().filter(is_impaired).eq(self.peer_states.iter().filter(is_impaired)) {

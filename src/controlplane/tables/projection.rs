@@ -72,7 +72,7 @@ impl Tables {
     }
 
     /// Sets the VTEPs of the nodes that take partial TCP checksums. Returns whether they have changed.
-    pub fn set_partial_checksums(&mut self, vteps: BTreeSet<IpAddr>) -> bool {
+    pub(crate) fn set_partial_checksums(&mut self, vteps: BTreeSet<IpAddr>) -> bool {
         std::mem::replace(&mut self.partial_checksums, vteps) != self.partial_checksums
     }
 

@@ -301,7 +301,7 @@ impl ServiceRecord {
     }
 
     /// The first state of a newly attached endpoint.
-    pub fn initial_health(&self) -> BackendHealth {
+    pub(crate) fn initial_health(&self) -> BackendHealth {
         if self.health.is_some() { BackendHealth::Starting } else { BackendHealth::Ready }
     }
 }

@@ -87,7 +87,7 @@ impl Control {
 
     /// Joins a cluster. A member of that cluster only calls the hosts, which may have new addresses. Fails if this host
     /// has networks.
-    pub fn cluster_join(&self, request: api::ClusterJoin) -> Result<api::Cluster, Error> {
+    pub(crate) fn cluster_join(&self, request: api::ClusterJoin) -> Result<api::Cluster, Error> {
         self.join(&request).map(|_| self.cluster())
     }
 

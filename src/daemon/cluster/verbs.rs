@@ -23,7 +23,7 @@ const REPEATED_REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Control {
     /// Chooses the default address pools of a cluster that has no networks yet.
-    pub fn cluster_init(&self, request: api::ClusterInit) -> Result<api::Cluster, Error> {
+    pub(crate) fn cluster_init(&self, request: api::ClusterInit) -> Result<api::Cluster, Error> {
         self.change(|state| {
             let Some(mut pools) = state.node.machine.pools().cloned() else {
                 return Err(Error::Failed("this host's cluster has no address pools".to_owned()));
@@ -49,7 +49,7 @@ impl Control {
     }
 
     /// The token with which hosts join. `rotate` makes a new one first.
-    pub fn cluster_token(&self, rotate: bool) -> Result<api::Token, Error> {
+    pub(crate) fn cluster_token(&self, rotate: bool) -> Result<api::Token, Error> {
         if rotate {
             self.change(|state| {
                 state.node.check_not_removed()?;
@@ -73,7 +73,7 @@ impl Control {
     }
 
     /// Gives the cluster a new key for its control traffic.
-    pub fn cluster_rotate_key(&self) -> Result<api::Cluster, Error> {
+    pub(crate) fn cluster_rotate_key(&self) -> Result<api::Cluster, Error> {
         // The ring has the key at once, and cannot undo that.
         self.change_without_rollback(|state| {
             state.node.check_not_removed()?;
@@ -84,7 +84,7 @@ impl Control {
     }
 
     /// Leaves the cluster. Afterwards, this host has a new identity, and a cluster of its own.
-    pub fn cluster_leave(&self, request: &api::ClusterLeave) -> Result<(), Error> {
+    pub(crate) fn cluster_leave(&self, request: &api::ClusterLeave) -> Result<(), Error> {
         if !request.force {
             check_not_the_last_relay(&self.lock())?;
         }
@@ -109,7 +109,7 @@ impl Control {
 
     /// Recovers from the loss of quorum: removes the members that do not answer, by this host's vote alone, because the
     /// user says that they are lost for good. Returns their names. Blocks.
-    pub fn cluster_recover(&self) -> Result<Vec<String>, Error> {
+    pub(crate) fn cluster_recover(&self) -> Result<Vec<String>, Error> {
         // Soon after its start, this host does not know yet which nodes answer, so wait until it does.
         let until_known = self.lock().node.machine.until_known(self.now());
         thread::sleep(until_known);

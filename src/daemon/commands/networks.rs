@@ -188,7 +188,7 @@ impl Control {
         Ok(state.node.tables.foreign(&network.id).into_iter().collect())
     }
 
-    pub fn add_vtep(&self, network: &str, vtep: IpAddr) -> Result<(), Error> {
+    pub(crate) fn add_vtep(&self, network: &str, vtep: IpAddr) -> Result<(), Error> {
         if self.options.behind_nat {
             return Err(Error::conflict(format!(
                 "this host is behind NAT and does not accept plain VXLAN, so {vtep} cannot reach it: add the VTEP on a \
@@ -199,7 +199,7 @@ impl Control {
         self.change(|state| Ok(state.node.add_vtep(&id, vtep)?))
     }
 
-    pub fn remove_vtep(&self, network: &str, vtep: IpAddr) -> Result<(), Error> {
+    pub(crate) fn remove_vtep(&self, network: &str, vtep: IpAddr) -> Result<(), Error> {
         let id = self.find_network(network)?.1.id;
         self.change(|state| Ok(state.node.remove_vtep(&id, vtep)?))
     }

@@ -23,7 +23,7 @@ const ADDRESS_KEYS: [&str; 3] = ["advertise", "behind-nat", "listen"];
 pub type LoadOptions = Arc<dyn Fn() -> Result<DaemonOptions, Error> + Send + Sync>;
 
 /// A configuration file that can be read again and again.
-pub struct ConfigFile {
+pub(crate) struct ConfigFile {
     /// Absolute, since clients have other working directories.
     pub path: PathBuf,
     /// The options that a start would have now. Logs and applies nothing.

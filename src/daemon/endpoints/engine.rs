@@ -121,17 +121,17 @@ impl Control {
     }
 
     /// A network with exactly this id.
-    pub fn known_network(&self, id: &Id) -> Option<NetworkRecord> {
+    pub(crate) fn known_network(&self, id: &Id) -> Option<NetworkRecord> {
         self.lock().node.tables.get_network(id).cloned()
     }
 
     /// Maps the engine's network ids to ours.
-    pub fn engine_networks(&self) -> Result<Vec<(String, Id)>, Error> {
+    pub(crate) fn engine_networks(&self) -> Result<Vec<(String, Id)>, Error> {
         self.store.all(ENGINE_NETWORKS)
     }
 
     /// Stores which network an engine's id stands for, or deletes the record.
-    pub fn keep_engine_network(&self, name: &str, id: Option<&Id>) -> Result<(), Error> {
+    pub(crate) fn keep_engine_network(&self, name: &str, id: Option<&Id>) -> Result<(), Error> {
         self.store.commit(|changes| match id {
             Some(id) => changes.put(ENGINE_NETWORKS, name, id),
             None => changes.delete(ENGINE_NETWORKS, name),
@@ -156,13 +156,9 @@ impl Control {
         })
     }
 
-    /// Creates a network whose id is derived from `seed`. Idempotent: returns the network if it exists.
-    pub fn provide_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<NetworkRecord, Error> {
-        self.provide_network_with_rules(new, seed, &[])
-    }
-
-    /// As [`Control::provide_network`]. A network that exists keeps its rules.
-    pub(crate) fn provide_network_with_rules(
+    /// Creates a network whose id is derived from `seed`. Idempotent: a network that exists is returned, and keeps its
+    /// rules.
+    pub(crate) fn provide_network(
         &self,
         new: &NewNetwork,
         seed: [u8; 32],
@@ -175,7 +171,7 @@ impl Control {
     }
 
     /// Deletes a network for all hosts. The engine knows that nothing is on the network.
-    pub fn drop_network(&self, id: &Id) -> Result<(), Error> {
+    pub(crate) fn drop_network(&self, id: &Id) -> Result<(), Error> {
         self.change(|state| Ok(state.node.withdraw_network(self.now(), id)?))
     }
 
@@ -203,28 +199,28 @@ impl Control {
     }
 
     /// IPAM: reserves an address in `pool` for an endpoint that the engine is about to create.
-    pub fn offer_address(&self, pool: IpNet, wanted: Option<IpAddr>) -> Result<IpAddr, Error> {
+    pub(crate) fn offer_address(&self, pool: IpNet, wanted: Option<IpAddr>) -> Result<IpAddr, Error> {
         self.decide(|node, now| node.reserve_address(now, pool, wanted))
     }
 
     /// IPAM: releases an address that [`Control::offer_address`] has reserved.
-    pub fn take_back_address(&self, ip: IpAddr) {
+    pub(crate) fn take_back_address(&self, ip: IpAddr) {
         self.lock().node.release_address(ip);
     }
 
-    pub fn all_networks(&self) -> Vec<NetworkRecord> {
+    pub(crate) fn all_networks(&self) -> Vec<NetworkRecord> {
         self.lock().node.tables.networks().cloned().collect()
     }
 
     /// Waits until the cluster's networks differ from `known`.
-    pub async fn networks_other_than(&self, known: &BTreeSet<Id>) {
+    pub(crate) async fn networks_other_than(&self, known: &BTreeSet<Id>) {
         while self.lock().node.tables.networks().map(|network| &network.id).eq(known) {
             self.engine_changed.notified().await;
         }
     }
 
     /// The names and addresses of the cluster's hosts.
-    pub fn member_names(&self) -> BTreeSet<String> {
+    pub(crate) fn member_names(&self) -> BTreeSet<String> {
         let state = self.lock();
         let names = state.nodes().map(|node| [node.name.clone(), node.vtep.to_string(), node.control.ip().to_string()]);
         names.flatten().into_set()
@@ -235,7 +231,7 @@ impl Control {
     }
 
     /// Applies `revise` to a network's record. Writes nothing if the record stays the same.
-    pub fn revise_network(&self, id: &Id, revise: impl Fn(&mut NetworkRecord)) -> Result<(), Error> {
+    pub(crate) fn revise_network(&self, id: &Id, revise: impl Fn(&mut NetworkRecord)) -> Result<(), Error> {
         let Some(network) = self.known_network(id) else { return Ok(()) };
         let mut revised = network.clone();
         revise(&mut revised);
@@ -328,12 +324,12 @@ impl Control {
     }
 
     /// Detaches an engine's endpoint, if it still exists.
-    pub fn unplug_endpoint(&self, id: &Id) -> Result<(), Error> {
+    pub(crate) fn unplug_endpoint(&self, id: &Id) -> Result<(), Error> {
         self.detach_local(id)
     }
 
     /// The endpoints of a container of the engine, on any host.
-    pub fn endpoints_of_container(&self, container: &str) -> Vec<Id> {
+    pub(crate) fn endpoints_of_container(&self, container: &str) -> Vec<Id> {
         let state = self.lock();
         let endpoints = state.node.tables.endpoints();
         let of_container = endpoints.filter(|endpoint| endpoint.container.as_deref() == Some(container));
@@ -342,7 +338,7 @@ impl Control {
 
     /// Finds the engine's containers on our networks, on any host, and their ports. The id of a local endpoint finds
     /// that endpoint's ports, as long as the engine has not named its container.
-    pub fn ports_of_containers(&self, ids: &BTreeSet<String>) -> BTreeMap<String, Vec<Published>> {
+    pub(crate) fn ports_of_containers(&self, ids: &BTreeSet<String>) -> BTreeMap<String, Vec<Published>> {
         let mut found: BTreeMap<String, Vec<Published>> = BTreeMap::new();
         for endpoint in self.lock().node.tables.endpoints() {
             let is_unnamed = endpoint.container.is_none() && endpoint.holder == EndpointLocation::Here;
@@ -355,7 +351,7 @@ impl Control {
     }
 
     /// Marks a backend as draining: existing connections continue, and it gets no new ones.
-    pub fn begin_to_stop(&self, id: &Id) -> Result<(), Error> {
+    pub(crate) fn begin_to_stop(&self, id: &Id) -> Result<(), Error> {
         self.change(|state| {
             let Some(endpoint) = state.endpoint_here(id).cloned() else { return Ok(()) };
             if let Some(known) = state.node.labelled_backend(id) {
@@ -373,7 +369,7 @@ impl Control {
     /// Completes the attach of endpoint `id` for a container engine such as Docker, which moves the interface into the
     /// container and configures it by itself. Waits for that, sets up DNS and routes in the container, and records the
     /// interface's final name. Blocks; a timeout is no error.
-    pub fn note_interface(&self, id: &Id) -> Result<(), Error> {
+    pub(crate) fn note_interface(&self, id: &Id) -> Result<(), Error> {
         let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
         let until = Instant::now() + ENGINE_SETUP_TIMEOUT;
 
@@ -512,7 +508,11 @@ impl Control {
     }
 
     /// Adds or updates a service of the engine, which chooses the id, virtual IPs and ports.
-    pub fn provide_service(&self, service: &ServiceRecord, vips: &BTreeMap<Id, BTreeSet<IpAddr>>) -> Result<(), Error> {
+    pub(crate) fn provide_service(
+        &self,
+        service: &ServiceRecord,
+        vips: &BTreeMap<Id, BTreeSet<IpAddr>>,
+    ) -> Result<(), Error> {
         let is_known = {
             let tables = &self.lock().node.tables;
             tables.get_service(&service.id) == Some(service)

@@ -55,7 +55,7 @@ const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const DNS_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The services for container engines such as Docker, which start in two steps.
-pub trait Engines {
+pub(crate) trait Engines {
     /// Is called before the restore. May read from the engines, but must neither change anything nor wait.
     fn prepare(&mut self, _control: &Arc<Control>) -> Result<(), Error> {
         Ok(())
@@ -83,7 +83,7 @@ pub fn run(options: DaemonOptions, mut engines: fn(&Arc<Control>) -> Result<(), 
 ///
 /// On SIGHUP, `load` reads the options anew. `file` is the configuration file, so that `status` can say how it differs
 /// from the options in force. `engines` starts the services for container engines such as Docker.
-pub fn run_reloadable(
+pub(crate) fn run_reloadable(
     options: DaemonOptions,
     load: LoadOptions,
     file: Option<ConfigFile>,

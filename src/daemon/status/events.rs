@@ -181,7 +181,7 @@ fn size(event: &api::Event) -> usize {
 }
 
 /// The `tracing` layer that copies log records into the event log.
-pub struct EventRecorder;
+pub(crate) struct EventRecorder;
 
 impl<S: Subscriber> Layer<S> for EventRecorder {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {

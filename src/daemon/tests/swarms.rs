@@ -15,7 +15,7 @@ async fn status_names_a_full_network() {
     let (subnets, allocator) = (vec!["10.44.0.0/29".parse().unwrap()], AddressAllocator::Engine);
     let new = NewNetwork { name: "tiny".into(), subnets, allocator, ..Default::default() };
     let creator = control.clone();
-    let network = blocking(move || creator.provide_network(&new, [1; 32])).await.unwrap().id;
+    let network = blocking(move || creator.provide_network(&new, [1; 32], &[])).await.unwrap().id;
     for n in 2..7 {
         assert!(!says("network tiny is using"));
         let request = ServiceCreate { name: format!("web{n}"), ..Default::default() };

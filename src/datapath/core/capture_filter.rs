@@ -52,7 +52,7 @@ impl CaptureFilter {
     }
 
     /// Cuts a frame to the snap length. Returns its former length if it was longer.
-    pub fn snap(&self, frame: &mut Vec<u8>) -> Option<usize> {
+    pub(crate) fn snap(&self, frame: &mut Vec<u8>) -> Option<usize> {
         let length = frame.len();
         frame.truncate(self.snap_length.filter(|max| *max < length)?);
         frame.shrink_to_fit();

@@ -8,7 +8,7 @@ const TCP_FIN_WAIT1: u8 = 4;
 /// After both FINs, or a reset.
 pub const TCP_CLOSE: u8 = 7;
 pub const TCP_CLOSE_WAIT: u8 = 8;
-pub const TCP_LAST_ACK: u8 = 9;
+pub(crate) const TCP_LAST_ACK: u8 = 9;
 pub const TCP_LISTEN: u8 = 10;
 const TCP_CLOSING: u8 = 11;
 

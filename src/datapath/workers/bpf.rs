@@ -14,15 +14,15 @@ pub mod opcode {
     pub const MOV_REG: u8 = 0xbf;
     pub const MOV_IMM: u8 = 0xb7;
     pub const ADD_IMM: u8 = 0x07;
-    pub const SUB_REG: u8 = 0x1f;
-    pub const LOAD_U64: u8 = 0x79;
+    pub(crate) const SUB_REG: u8 = 0x1f;
+    pub(crate) const LOAD_U64: u8 = 0x79;
     pub const LOAD_U32: u8 = 0x61;
     pub const STORE_U32: u8 = 0x63;
-    pub const ATOMIC_ADD_U64: u8 = 0xdb;
+    pub(crate) const ATOMIC_ADD_U64: u8 = 0xdb;
     pub const LOAD_IMM64: u8 = 0x18;
     pub const JUMP_IF_EQ: u8 = 0x15;
     pub const JUMP_IF_NE: u8 = 0x55;
-    pub const JUMP_IF_SIGNED_GT: u8 = 0x65;
+    pub(crate) const JUMP_IF_SIGNED_GT: u8 = 0x65;
     pub const CALL: u8 = 0x85;
     pub const EXIT: u8 = 0x95;
 }

@@ -40,7 +40,7 @@ const CNI_PLUGIN_NAME: &str = "vxmesh-cni";
 const MAX_CNI_CONFIG_SIZE: u64 = 1 << 20;
 
 /// Whether this binary was invoked as a CNI plug-in. `program` is `argv[0]`.
-pub fn is_called(program: &Path) -> bool {
+pub(crate) fn is_called(program: &Path) -> bool {
     program.file_name().is_some_and(|name| name == CNI_PLUGIN_NAME || name == loopback::LOOPBACK_PLUGIN_NAME)
 }
 

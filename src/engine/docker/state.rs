@@ -126,11 +126,11 @@ pub(super) fn provide_network(
     // another cause happens again, and is returned then.
     if preferred_vni.is_some() {
         let preferred = NewNetwork { vni: preferred_vni, ..new.clone() };
-        if let Ok(network) = control.provide_network_with_rules(&preferred, ids::network(id), &rules) {
+        if let Ok(network) = control.provide_network(&preferred, ids::network(id), &rules) {
             return Ok(network);
         }
     }
-    control.provide_network_with_rules(&new, ids::network(id), &rules)
+    control.provide_network(&new, ids::network(id), &rules)
 }
 
 impl DockerDriver {

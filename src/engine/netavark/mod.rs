@@ -25,14 +25,14 @@ use crate::client::Client;
 use crate::host::config::user_dirs::UserDirs;
 
 /// The name of the driver, and of the plug-in's file.
-pub const NETAVARK_DRIVER: &str = "vxmesh";
+pub(crate) const NETAVARK_DRIVER: &str = "vxmesh";
 /// The name of the directory with netavark's plug-ins.
-pub const NETAVARK_DIR_NAME: &str = "netavark";
+pub(crate) const NETAVARK_DIR_NAME: &str = "netavark";
 /// The size limit of the request on stdin, in bytes.
 const MAX_NETAVARK_REQUEST_SIZE: u64 = 1 << 20;
 
 /// Whether this binary was invoked as a netavark plug-in. `program` is `argv[0]`.
-pub fn is_called(program: &Path) -> bool {
+pub(crate) fn is_called(program: &Path) -> bool {
     program.parent().and_then(Path::file_name) == Some(OsStr::new(NETAVARK_DIR_NAME))
 }
 

@@ -35,15 +35,15 @@ pub use settings::{CipherSetting, DaemonSettings, LogFormat, LogLevel, OffloadMo
 pub(crate) use settings::{address, destination, host};
 pub use workers::WorkerCount;
 
-pub const DEFAULT_CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
+pub(crate) const DEFAULT_CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
 
-pub const DEFAULT_DATA_DIR: &str = "/var/lib/vxmesh";
+pub(crate) const DEFAULT_DATA_DIR: &str = "/var/lib/vxmesh";
 
 /// The default gossip port, UDP and TCP.
-pub const DEFAULT_GOSSIP_PORT: u16 = 7946;
+pub(crate) const DEFAULT_GOSSIP_PORT: u16 = 7946;
 
 /// The default address of Docker's API.
-pub const DEFAULT_DOCKER: &str = "unix:///var/run/docker.sock";
+pub(crate) const DEFAULT_DOCKER: &str = "unix:///var/run/docker.sock";
 
 /// The default VXLAN and gossip ports. Docker Swarm occupies the usual ones, 4789 and 7946.
 pub(crate) fn default_ports(beside_docker: bool) -> (u16, u16) {
@@ -354,7 +354,7 @@ fn fleet(join: Vec<String>, token_file: Option<PathBuf>) -> Result<Option<AutoJo
 }
 
 /// The path in a Docker address, as in DOCKER_HOST.
-pub fn docker_socket(host: &str) -> Result<PathBuf, Error> {
+pub(crate) fn docker_socket(host: &str) -> Result<PathBuf, Error> {
     match host.strip_prefix("unix://") {
         Some(path) if path.starts_with('/') => Ok(path.into()),
         _ => Err(Error::invalid(format!(

@@ -162,7 +162,7 @@ impl Netlink {
     }
 
     /// Finds an interface by its index.
-    pub fn link_at(&self, index: u32) -> Result<Option<KernelLink>, Error> {
+    pub(crate) fn link_at(&self, index: u32) -> Result<Option<KernelLink>, Error> {
         self.find(self.handle.link().dump().match_ifindex(index), &index.to_string())
     }
 
@@ -239,7 +239,7 @@ impl Netlink {
 
     /// Sets the root qdisc to `noqueue`. A TAP's own ring holds the frames, and never stops the queue, so a qdisc would
     /// only cost memory and CPU time. Call this before the interface is up: the kernel then attaches no default qdisc.
-    pub fn without_qdisc(&self, link: &KernelLink) {
+    pub(crate) fn without_qdisc(&self, link: &KernelLink) {
         // After a refusal the kernel uses its default, which works too.
         let _ = self.add_qdisc(link, "noqueue", Vec::new());
     }
@@ -265,14 +265,14 @@ impl Netlink {
     }
 
     /// Sets IFF_NOARP, because all frames go to the switch.
-    pub fn without_neighbours(&self, name: &str) -> Result<(), Error> {
+    pub(crate) fn without_neighbours(&self, name: &str) -> Result<(), Error> {
         let quiet = LinkUnspec::new_with_name(name).arp(false).build();
         self.change(quiet, format!("cannot disable ARP on {name}"))
     }
 
     /// Keeps this host's IP stack off a VM's interface: no ARP, no IPv6, and no packets to the host's own addresses in
     /// broadcast frames. The VM does not know the interface's MAC.
-    pub fn isolate(&self, name: &str) -> Result<(), Error> {
+    pub(crate) fn isolate(&self, name: &str) -> Result<(), Error> {
         self.without_neighbours(name)?;
 
         for key in ["ipv4/conf/*/drop_unicast_in_l2_multicast", "ipv4/conf/*/rp_filter", "ipv6/conf/*/disable_ipv6"] {
@@ -287,12 +287,12 @@ impl Netlink {
         Ok(())
     }
 
-    pub fn add_link(&self, message: LinkMessage) -> io::Result<()> {
+    pub(crate) fn add_link(&self, message: LinkMessage) -> io::Result<()> {
         let request = self.handle.link().add(message).execute();
         self.wait(request).map_err(reason)
     }
 
-    pub fn set_mtu(&self, link: &KernelLink, mtu: u16) -> Result<(), Error> {
+    pub(crate) fn set_mtu(&self, link: &KernelLink, mtu: u16) -> Result<(), Error> {
         let message = LinkUnspec::new_with_ifindex(link.index).mtu(mtu.into()).build();
         self.change(message, format!("cannot set MTU {mtu} on {}", link.name))
     }
@@ -318,7 +318,7 @@ impl Netlink {
         self.change(LinkUnspec::new_with_name(name).up().build(), format!("cannot bring {name} up"))
     }
 
-    pub fn set_down(&self, link: &KernelLink) -> Result<(), Error> {
+    pub(crate) fn set_down(&self, link: &KernelLink) -> Result<(), Error> {
         let message = LinkUnspec::new_with_ifindex(link.index).down().build();
         self.change(message, format!("cannot bring {} down", link.name))
     }
@@ -334,7 +334,7 @@ impl Netlink {
     }
 
     /// Adds a permanent neighbour entry.
-    pub fn add_neighbour(&self, link: &KernelLink, ip: IpAddr, mac: Mac) -> Result<(), Error> {
+    pub(crate) fn add_neighbour(&self, link: &KernelLink, ip: IpAddr, mac: Mac) -> Result<(), Error> {
         let request = self.handle.neighbour().add(neighbour(link, ip, mac));
         self.wait(request.execute()).map_err(refused(format!("cannot add the neighbour {ip}")))
     }
@@ -364,7 +364,7 @@ pub fn has_ipv6() -> bool {
 }
 
 /// Leaves out the addresses or subnets of IPv6 if the kernel has no IPv6.
-pub fn usable(all: impl IntoIterator<Item = impl Into<IpNet>>) -> Vec<IpNet> {
+pub(crate) fn usable(all: impl IntoIterator<Item = impl Into<IpNet>>) -> Vec<IpNet> {
     let ipv6 = has_ipv6();
     all.into_iter().map(Into::into).filter(|net| ipv6 || net.addr().is_ipv4()).collect()
 }

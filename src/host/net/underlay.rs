@@ -87,7 +87,7 @@ pub fn host_routes(netlink: &Netlink) -> Result<Vec<IpNet>, Error> {
 }
 
 /// As [`host_routes`], for all routing tables.
-pub fn all_host_routes(netlink: &Netlink) -> Result<Vec<IpNet>, Error> {
+pub(crate) fn all_host_routes(netlink: &Netlink) -> Result<Vec<IpNet>, Error> {
     destinations(netlink, netlink.all_routes()?)
 }
 

@@ -33,7 +33,7 @@ pub(crate) fn inherited_limit() -> u64 {
 }
 
 /// The wanted number of workers, or 1 with a warning if the daemon may open only few files.
-pub fn affordable_workers(wanted: usize) -> usize {
+pub(crate) fn affordable_workers(wanted: usize) -> usize {
     let workers = workers_within_limit(wanted);
     if workers < wanted {
         let limit = inherited_limit();
@@ -52,7 +52,7 @@ pub(crate) fn workers_within_limit(wanted: usize) -> usize {
 
 /// Fails if a container's new descriptor is within `RESERVED_FDS` of the limit. The kernel returns the lowest free
 /// number, so all lower ones are in use.
-pub fn check_room(newest: &impl AsRawFd) -> Result<(), Error> {
+pub(crate) fn check_room(newest: &impl AsRawFd) -> Result<(), Error> {
     let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(()) };
     match u64::try_from(newest.as_raw_fd()).unwrap_or(0) + RESERVED_FDS < limit {
         true => Ok(()),

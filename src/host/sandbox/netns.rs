@@ -27,7 +27,7 @@ use crate::host::os::descriptors;
 const MAX_PATHS_PER_REQUEST: usize = 256;
 
 /// The namespace that is at the path now.
-pub fn id_at(path: &Path) -> io::Result<NamespaceId> {
+pub(crate) fn id_at(path: &Path) -> io::Result<NamespaceId> {
     ids_at(&[path.to_owned()]).remove(0)
 }
 
@@ -73,12 +73,12 @@ fn kept() -> MutexGuard<'static, Vec<Namespace>> {
 }
 
 /// The namespaces that [`Namespace::keep`] holds open.
-pub fn all_kept() -> BTreeSet<NamespaceId> {
+pub(crate) fn all_kept() -> BTreeSet<NamespaceId> {
     kept().iter().map(|namespace| namespace.id).into_set()
 }
 
 /// Closes kept namespaces, except those that are `needed`.
-pub fn keep_only(needed: impl Fn(&NamespaceId) -> bool) {
+pub(crate) fn keep_only(needed: impl Fn(&NamespaceId) -> bool) {
     kept().retain(|namespace| needed(&namespace.id));
 }
 
@@ -146,7 +146,7 @@ impl Namespace {
     }
 
     /// Opens a namespace that a process has open.
-    pub fn of_process(pid: i32, descriptor: i32) -> Result<Namespace, Error> {
+    pub(crate) fn of_process(pid: i32, descriptor: i32) -> Result<Namespace, Error> {
         Namespace::open(Path::new(&format!("/proc/{pid}/fd/{descriptor}")))
     }
 
@@ -241,7 +241,7 @@ pub fn path(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
 }
 
 /// The namespaces of all processes, with a path through which each can be opened.
-pub fn of_processes() -> io::Result<Vec<(NamespaceId, PathBuf)>> {
+pub(crate) fn of_processes() -> io::Result<Vec<(NamespaceId, PathBuf)>> {
     // A confined daemon gets EACCES for every container, which would all seem to have ended.
     if let Some(helper) = helper::client() {
         return helper.ask(&HelperRequest::ProcessNamespaces);
@@ -263,7 +263,7 @@ pub fn of_processes() -> io::Result<Vec<(NamespaceId, PathBuf)>> {
 }
 
 /// Whether an error says that nothing is at a path, or that the process there has ended.
-pub fn is_nowhere(e: &io::Error) -> bool {
+pub(crate) fn is_nowhere(e: &io::Error) -> bool {
     matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR | libc::ESRCH))
 }
 

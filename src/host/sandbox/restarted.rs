@@ -21,7 +21,7 @@ const MAX_SEARCHED_CGROUPS: usize = 100;
 /// Finds the cgroup directory of a container that was named by a PID. After a restart, the container has a new PID but
 /// the same cgroup, in which the daemon finds it again. `None` for a container that was named by the path of its
 /// network namespace: that path stays the same, so it needs no cgroup.
-pub fn cgroup_of(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
+pub(crate) fn cgroup_of(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
     let pid = match sandbox {
         Sandbox::Pid(pid) => pid,
         Sandbox::Netns(_) => return Ok(None),

@@ -34,21 +34,21 @@ pub type StoreTable = TableDefinition<'static, &'static str, &'static [u8]>;
 /// gossip. Keys and values are postcard.
 const ENTRIES: TableDefinition<'static, &'static [u8], &'static [u8]> = TableDefinition::new("entries");
 /// [`Attachment`](vxmesh_controlplane::node::Attachment) by endpoint id.
-pub const ATTACHMENTS: StoreTable = TableDefinition::new("attachments");
+pub(crate) const ATTACHMENTS: StoreTable = TableDefinition::new("attachments");
 /// Foreign VTEPs, a list of addresses by network id.
 pub const VTEPS: StoreTable = TableDefinition::new("vteps");
 /// [`EndpointOwner`](vxmesh_controlplane::node::EndpointOwner)s in their order, by each endpoint id that has several.
-pub const ENDPOINT_OWNERS: StoreTable = TableDefinition::new("endpoint_owners");
+pub(crate) const ENDPOINT_OWNERS: StoreTable = TableDefinition::new("endpoint_owners");
 /// The old and the new text of each resolv.conf that vxmesh has written, by path.
-pub const RESOLV_CONFS: StoreTable = TableDefinition::new("resolv_confs");
+pub(crate) const RESOLV_CONFS: StoreTable = TableDefinition::new("resolv_confs");
 /// Networks of this host's container engine: our id by the engine's.
-pub const ENGINE_NETWORKS: StoreTable = TableDefinition::new("engine_networks");
+pub(crate) const ENGINE_NETWORKS: StoreTable = TableDefinition::new("engine_networks");
 /// How the user of this host's Docker has last described a network that is adopted or has no name, by our id.
 pub(crate) const ENGINE_NETWORK_SETTINGS: StoreTable = TableDefinition::new("engine_network_settings");
 /// What else the daemon must know of this host's container engine before that answers.
 pub(crate) const ENGINE_STATE: StoreTable = TableDefinition::new("engine_state");
 /// Containers whose endpoints come back after a restart, by the last endpoint's id.
-pub const FOLLOWED: StoreTable = TableDefinition::new("followed");
+pub(crate) const FOLLOWED: StoreTable = TableDefinition::new("followed");
 /// The copies that 0.4 to 0.10 keep of records of [`FOLLOWED`]. A daemon merges them at its start, and writes none.
 pub(crate) const FOLLOWED_POLICY: StoreTable = TableDefinition::new("followed_policy");
 /// [`DepartedEndpoint`](vxmesh_controlplane::node::DepartedEndpoint) by endpoint id.
@@ -335,14 +335,14 @@ impl StoreTransaction<'_> {
         Ok(())
     }
 
-    pub fn forget_entries(&self) -> Result<(), Error> {
+    pub(crate) fn forget_entries(&self) -> Result<(), Error> {
         self.0.delete_table(ENTRIES).map_err(write_error)?;
         self.0.open_table(ENTRIES).map_err(write_error)?;
         Ok(())
     }
 
     /// Deletes an entry; it need not exist.
-    pub fn delete_entry(&self, key: &EntryKey) -> Result<(), Error> {
+    pub(crate) fn delete_entry(&self, key: &EntryKey) -> Result<(), Error> {
         let key = postcard::to_vec(key).map_err(write_error)?;
         let mut table = self.0.open_table(ENTRIES).map_err(write_error)?;
         table.remove(key.as_slice()).map_err(write_error)?;
@@ -459,7 +459,7 @@ pub fn is_full(dir: &Path) -> bool {
 }
 
 /// If other users can write to a directory, returns the command that fixes this.
-pub fn exposure(dir: &Path) -> Option<String> {
+pub(crate) fn exposure(dir: &Path) -> Option<String> {
     let (user, mode) = if helper::client().is_some() { (0, "770") } else { (nix::unistd::geteuid().as_raw(), "700") };
     let found = fs::metadata(data_path::resolve(dir)).ok()?;
     let group = nix::unistd::getegid().as_raw();

@@ -262,7 +262,7 @@ const MORE_PACKET_SOCKETS: Attack = Attack::PacketSockets { sockets: 9200, rate:
 const MULTICAST_ATTACK: Attack = Attack::Multicast { sockets: 6000, rate: 1000 };
 
 /// Everything that can be measured.
-pub static BENCH_ROWS: &[BenchRow] = &[
+pub(crate) static BENCH_ROWS: &[BenchRow] = &[
     BenchRow::new("tcp-1", "TCP, 1 stream", ONE_STREAM).ratio(0.65, 1.0),
     BenchRow::new("tcp-1-cpu", "CPU time for TCP, 1 stream; lower is better", BenchLoad::BulkCpu).on(&[Vxlan, Vxmesh]),
     BenchRow::new("100mbit-cpu", "CPU to receive a steady 100 Mbit/s; lower is better", BenchLoad::SteadyStreamCpu)

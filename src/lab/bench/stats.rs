@@ -59,7 +59,7 @@ pub(super) fn ratios(values: &[f64], reference: &[f64]) -> Vec<f64> {
 }
 
 /// Writes a number with three significant digits.
-pub fn three_digits(value: f64) -> String {
+pub(crate) fn three_digits(value: f64) -> String {
     match value.abs() {
         v if v >= 100.0 => format!("{value:.0}"),
         v if v >= 10.0 => format!("{value:.1}"),

@@ -18,7 +18,7 @@ use crate::lab::{ignore_enobufs, received};
 const VICTIM_SEND_INTERVAL: Duration = Duration::from_millis(1);
 const VICTIM_PAYLOAD_BYTES: usize = 64;
 /// After this time without an answer a packet counts as lost.
-pub const VICTIM_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const VICTIM_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often threads check the stop flag.
 const VICTIM_READ_TIMEOUT: Duration = Duration::from_millis(50);
 

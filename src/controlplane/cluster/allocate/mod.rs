@@ -25,8 +25,8 @@ use crate::tables::{FIRST_VNI, Id, Refusal, listed};
 pub const ALL_VNIS: NumberRange = NumberRange { first: 1, last: Vni::MAX as u128 };
 /// The VNIs that a network gets unless its user names one.
 pub(crate) const AUTOMATIC_VNIS: NumberRange = NumberRange { first: FIRST_VNI as u128, last: ALL_VNIS.last };
-pub const ALL_IPV4: NumberRange = NumberRange { first: 0, last: u32::MAX as u128 };
-pub const ALL_IPV6: NumberRange = NumberRange { first: 0, last: u128::MAX };
+pub(crate) const ALL_IPV4: NumberRange = NumberRange { first: 0, last: u32::MAX as u128 };
+pub(crate) const ALL_IPV6: NumberRange = NumberRange { first: 0, last: u128::MAX };
 
 /// So many consecutive addresses of a node may all be static ones, which users have chosen.
 const MAX_STATIC_RANGE: u128 = 16;
@@ -95,13 +95,13 @@ impl From<Refusal> for IpamError {
 
 /// Returns the numbers of a pool that no endpoint can get: the [reserved](IpamPool::all_reserved) addresses, and
 /// those in `taken`. Addresses of other pools are left out.
-pub fn used_of_pool(pool: &IpamPool, taken: impl IntoIterator<Item = IpAddr>) -> RangeSet {
+pub(crate) fn used_of_pool(pool: &IpamPool, taken: impl IntoIterator<Item = IpAddr>) -> RangeSet {
     let taken = taken.into_iter().filter(|ip| pool.net.contains(ip));
     taken.chain(pool.all_reserved()).map(|ip| IpNet::from(ip).into()).collect()
 }
 
 /// The IPv6 subnet that a network gets unless its user names one: a unique local /64 (RFC 4193) from its random id.
-pub fn unique_local_subnet(network: &Id) -> IpNet {
+pub(crate) fn unique_local_subnet(network: &Id) -> IpNet {
     let mut address = [0; 16];
     address[0] = 0xfd;
     address[1..8].copy_from_slice(&network.0[..7]);

@@ -89,7 +89,7 @@ impl OwnedRanges {
     ///
     /// Returns `None` if nothing fits, or if the node's ranges are too fragmented (1024 ranges, or as many pending
     /// transfers).
-    pub fn grant(&mut self, to: NodeId, want: RangeRequest, used: &RangeSet) -> Option<NumberRange> {
+    pub(crate) fn grant(&mut self, to: NodeId, want: RangeRequest, used: &RangeSet) -> Option<NumberRange> {
         if let Some(again) = self.given.iter().find(|g| g.to == to && want.is_met_by(g.range)) {
             return Some(again.range);
         }
@@ -157,7 +157,11 @@ impl OwnedRanges {
     /// Returns whether there was a rest.
     ///
     /// If this node then has more than [`RangeSet::MAX`] ranges, the smallest stay without an owner.
-    pub fn take_rest<'a>(&mut self, resource: &RangeSet, all: impl IntoIterator<Item = &'a OwnedRanges>) -> bool {
+    pub(crate) fn take_rest<'a>(
+        &mut self,
+        resource: &RangeSet,
+        all: impl IntoIterator<Item = &'a OwnedRanges>,
+    ) -> bool {
         let rest = ownerless(resource, all);
         self.ranges = self.ranges.union(&rest).largest(RangeSet::MAX);
         !rest.is_empty()

@@ -148,7 +148,7 @@ impl RangeSet {
     }
 
     /// Returns the whole blocks of `size` numbers, lowest first.
-    pub fn iter_blocks(&self, size: u128) -> impl Iterator<Item = NumberRange> {
+    pub(crate) fn iter_blocks(&self, size: u128) -> impl Iterator<Item = NumberRange> {
         self.iter().flat_map(move |range| {
             iter::successors(range.block(range.first, size), move |b| range.block(b.last.checked_add(1)?, size))
         })

@@ -121,7 +121,7 @@ impl Replica {
 
     /// Merges an unknown node's chain of admissions: its own, that of its admitter, and so on. Only admissions by
     /// members count. The first false signature ends the check.
-    pub fn readmit(&mut self, mut chain: Vec<SignedEntry>) {
+    pub(crate) fn readmit(&mut self, mut chain: Vec<SignedEntry>) {
         chain.retain(|entry| !self.is_forgotten(entry));
         for entry in chain.into_iter().rev() {
             if !matches!(entry.key, EntryKey::Member(_)) {
@@ -217,7 +217,7 @@ impl Replica {
 
     /// Returns whether the entry would be taken if its author were a member and could write it. Requests to
     /// join are checked with this first.
-    pub fn is_credible(&self, entry: &SignedEntry) -> bool {
+    pub(crate) fn is_credible(&self, entry: &SignedEntry) -> bool {
         rules::shape(entry).is_ok()
             && entry.version.0 <= self.clock.saturating_add(MAX_VERSION_JUMP)
             && identity::verify(entry)

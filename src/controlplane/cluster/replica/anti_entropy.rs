@@ -42,12 +42,12 @@ pub enum SyncStep {
 
 impl Replica {
     /// Returns the first request about the keys after `behind`.
-    pub fn begin_sync(&self, behind: Option<EntryKey>) -> RpcRequest {
+    pub(crate) fn begin_sync(&self, behind: Option<EntryKey>) -> RpcRequest {
         RpcRequest::GroupDigests { digests: self.buckets.group_digests().to_vec(), behind: behind.map(Box::new) }
     }
 
     /// Takes an answer about the keys after `behind`. `None` if it is no comparison.
-    pub fn continue_sync(&self, behind: Option<EntryKey>, response: &RpcResponse) -> Option<SyncStep> {
+    pub(crate) fn continue_sync(&self, behind: Option<EntryKey>, response: &RpcResponse) -> Option<SyncStep> {
         match response {
             RpcResponse::BucketDigests(groups) => Some(self.compare_bucket_digests(behind, groups)),
             RpcResponse::BucketKeys(part) => Some(self.compare_bucket_keys(behind, part)),
@@ -122,7 +122,7 @@ impl Replica {
     ///
     /// A long list is sent in parts. `resume_after` is the last key of the previous part, and `None` for the first
     /// part.
-    pub fn answer_digests(&self, theirs: &[(Realm, u64)], resume_after: Option<EntryKey>) -> SyncSummaries {
+    pub(crate) fn answer_digests(&self, theirs: &[(Realm, u64)], resume_after: Option<EntryKey>) -> SyncSummaries {
         let mut part = SyncSummaries { realms: Vec::new(), have: Vec::new(), end: None };
         for (realm, entries) in self.entries_of_differing_realms(theirs, resume_after) {
             let room = MAX_SUMMARY_KEYS - part.have.len();
@@ -216,7 +216,12 @@ impl Replica {
     }
 
     /// Answers the second round.
-    pub fn answer_exchange(&mut self, from: NodeId, entries: Vec<SignedEntry>, want: &[EntryKey]) -> RpcResponse {
+    pub(crate) fn answer_exchange(
+        &mut self,
+        from: NodeId,
+        entries: Vec<SignedEntry>,
+        want: &[EntryKey],
+    ) -> RpcResponse {
         self.accept(from, entries);
         RpcResponse::Entries(batch(want.iter().filter_map(|key| self.entry(key))))
     }

@@ -14,7 +14,7 @@ impl Replica {
     }
 
     /// Whether a decision has removed a node, which is for good. Nodes below the floor of the history are unknown.
-    pub fn is_removed(&self, id: &NodeId) -> bool {
+    pub(crate) fn is_removed(&self, id: &NodeId) -> bool {
         self.removed.contains(id)
     }
 

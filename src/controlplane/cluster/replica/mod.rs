@@ -296,12 +296,12 @@ impl Replica {
     }
 
     /// Whether entries are left to gossip.
-    pub fn has_gossip(&self) -> bool {
+    pub(crate) fn has_gossip(&self) -> bool {
         !self.gossip_queue.is_empty()
     }
 
     /// Whether an entry still waits for its first gossip.
-    pub fn awaits_gossip(&self, key: &EntryKey) -> bool {
+    pub(crate) fn awaits_gossip(&self, key: &EntryKey) -> bool {
         self.gossip_queue.awaits_gossip(key)
     }
 }

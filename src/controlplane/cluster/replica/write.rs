@@ -41,7 +41,7 @@ impl Replica {
     }
 
     /// Gossips an entry once more.
-    pub fn gossip_again(&mut self, key: EntryKey) {
+    pub(crate) fn gossip_again(&mut self, key: EntryKey) {
         if let Some(entry) = self.entries.get(&key) {
             self.gossip_queue.add(entry);
         }
@@ -127,7 +127,7 @@ impl Replica {
     }
 
     /// Returns the entries that belong to a node: its description, ranges, virtual IPs, endpoints and extensions.
-    pub fn of_node(&self, node: NodeId) -> impl Iterator<Item = &SignedEntry> {
+    pub(crate) fn of_node(&self, node: NodeId) -> impl Iterator<Item = &SignedEntry> {
         let first = Id::FIRST;
         let last = Id::LAST;
         let owned_ranges = EntryKey::OwnedRanges(node, IpamResource::Vni)

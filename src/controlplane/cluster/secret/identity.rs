@@ -90,7 +90,7 @@ pub fn verify(entry: &SignedEntry) -> bool {
 }
 
 /// Whether a node has voted for a change, as the decision with this number.
-pub fn verify_vote(
+pub(crate) fn verify_vote(
     voter: NodeId,
     signature: &NodeSignature,
     number: u64,

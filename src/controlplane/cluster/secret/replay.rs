@@ -12,19 +12,20 @@ use crate::cluster::entry::NodeId;
 mod tests;
 
 /// The tolerated reordering: how many later datagrams of a session may overtake an earlier one.
-pub const GOSSIP_REPLAY_WINDOW: u64 = GossipReplayWindow::SIZE;
+#[cfg(test)]
+const GOSSIP_REPLAY_WINDOW: u64 = GossipReplayWindow::SIZE;
 
 /// The most senders to remember: twice as many as a cluster can have. Beyond that, the sender that
 /// was first heard longest ago is forgotten.
-pub const MAX_REPLAY_SENDERS: usize = 8_192;
+pub(crate) const MAX_REPLAY_SENDERS: usize = 8_192;
 
 /// Sessions of one sender with a window: the current session, and the previous one, whose datagrams may still
 /// be on their way.
-pub const MAX_LIVE_REPLAY_SESSIONS: usize = 2;
+pub(crate) const MAX_LIVE_REPLAY_SESSIONS: usize = 2;
 
 /// Older sessions of a sender. Only their highest counters are remembered. Old datagrams stay refused, and an
 /// attacker that has held back a few cannot lock the sender out.
-pub const MAX_RETIRED_REPLAY_SESSIONS: usize = 32;
+pub(crate) const MAX_RETIRED_REPLAY_SESSIONS: usize = 32;
 
 /// The last 1024 counters of a session.
 type GossipReplayWindow = ReplayWindow<17>;
@@ -34,7 +35,7 @@ pub type NoncePrefix = [u8; 16];
 
 /// The counters that were received from all senders.
 #[derive(Debug, Default)]
-pub struct GossipReplayFilter {
+pub(crate) struct GossipReplayFilter {
     senders: BTreeMap<NodeId, SenderWindows>,
     order: VecDeque<NodeId>,
 }
@@ -48,7 +49,7 @@ impl GossipReplayFilter {
 
     /// Returns whether a datagram is new, and marks it as seen. A datagram that is too old to tell counts as
     /// seen.
-    pub fn is_fresh(&mut self, sender: NodeId, start: NoncePrefix, counter: u64) -> bool {
+    pub(crate) fn is_fresh(&mut self, sender: NodeId, start: NoncePrefix, counter: u64) -> bool {
         if !self.senders.contains_key(&sender) {
             if self.senders.len() == MAX_REPLAY_SENDERS
                 && let Some(first) = self.order.pop_front()

@@ -26,7 +26,7 @@ const ABSENT_NETWORK_HOLD: Duration = Duration::from_secs(24 * 3600);
 impl ClusterState {
     /// Returns a network's hidden endpoints that still prevent its removal: their nodes have been silent for
     /// less than a day. The time before this node's start does not count.
-    pub fn hidden_endpoints(&self, now: Now, network: &Id) -> impl Iterator<Item = (NodeId, &EndpointBody)> {
+    pub(crate) fn hidden_endpoints(&self, now: Now, network: &Id) -> impl Iterator<Item = (NodeId, &EndpointBody)> {
         self.endpoints_on(*network)
             .filter(move |(node, ..)| !self.is_visible(now, node) && self.silence(now, node) < ABSENT_NETWORK_HOLD)
             .map(|(node, _, _, body)| (node, body))
@@ -39,7 +39,7 @@ impl ClusterState {
     }
 
     /// Whether a member counts as visible only because this node has just started, and is late with its first answer.
-    pub fn is_unheard(&self, now: Now, id: &NodeId) -> bool {
+    pub(crate) fn is_unheard(&self, now: Now, id: &NodeId) -> bool {
         let has_answered = *id == self.me() || self.is_up(id) || self.early_responders.contains(id);
         self.first_answer_deadline.is_none() && self.is_visible(now, id) && !has_answered
     }

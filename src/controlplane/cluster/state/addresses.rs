@@ -191,7 +191,7 @@ impl ClusterState {
 
     /// Sets the networks of the routing mesh, into which every host forwards clients of published ports. Their paths
     /// are probed also from hosts without a container. Returns whether the networks have changed.
-    pub fn set_ingress_networks(&mut self, now: Now, networks: BTreeSet<Id>) -> bool {
+    pub(crate) fn set_ingress_networks(&mut self, now: Now, networks: BTreeSet<Id>) -> bool {
         let changed = self.probes.ingress_networks != networks;
         if changed {
             self.probes.ingress_networks = networks;

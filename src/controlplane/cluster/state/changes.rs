@@ -102,12 +102,12 @@ impl ClusterState {
     }
 
     /// Begins a change that can be undone. [`ClusterState::take_replaced`] ends it.
-    pub fn begin_undo(&mut self) {
+    pub(crate) fn begin_undo(&mut self) {
         self.local.replica.begin_undo();
     }
 
     /// Ends the change. Returns the entries that it has replaced, for [`ClusterState::put_back`].
-    pub fn take_replaced(&mut self) -> ReplacedEntries {
+    pub(crate) fn take_replaced(&mut self) -> ReplacedEntries {
         self.local.replica.take_replaced()
     }
 

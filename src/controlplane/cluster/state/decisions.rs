@@ -91,7 +91,7 @@ impl ClusterState {
 
     /// Returns this node's request to be removed, with all entries that the node has written. Fails while the
     /// host cannot write its state.
-    pub fn leave_request(&mut self, now: Now) -> Result<RpcRequest, String> {
+    pub(crate) fn leave_request(&mut self, now: Now) -> Result<RpcRequest, String> {
         self.local.check_disk()?;
         self.local.rewrite_node(|node| node.leaving = true);
         self.after_changes(now);
@@ -137,7 +137,7 @@ impl ClusterState {
     }
 
     /// Whether the voters that a request can reach can remove a node.
-    pub fn can_decide(&self, now: Now) -> bool {
+    pub(crate) fn can_decide(&self, now: Now) -> bool {
         let voters = self.voters();
         let here = voters.iter().filter(|id| self.can_call(now, id)).count();
         is_majority(here, &voters) && !vote::is_blocked(&self.local, now)

@@ -9,13 +9,13 @@ use crate::cluster::extensions::{self, AllowedAddresses, ExtensionContent};
 use crate::tables::{Id, MAX_ALLOWED_PREFIXES};
 
 impl ClusterState {
-    pub fn addition<T: ExtensionContent>(&self, owner: Option<NodeId>, realm: Realm, id: Id) -> Option<T> {
+    pub(crate) fn addition<T: ExtensionContent>(&self, owner: Option<NodeId>, realm: Realm, id: Id) -> Option<T> {
         let bytes: &Vec<u8> = self.local.replica.content(&extensions::key::<T>(owner, realm, id))?;
         extensions::read(bytes)
     }
 
     /// Writes an extension, if its content has changed. `None` deletes it.
-    pub fn write_addition<T: ExtensionContent + PartialEq>(
+    pub(crate) fn write_addition<T: ExtensionContent + PartialEq>(
         &mut self,
         now: Now,
         (owner, realm, id): (Option<NodeId>, Realm, Id),

@@ -75,7 +75,7 @@ impl ClusterState {
 
     /// Publishes a network that was created or changed here. This node hands out the addresses of new subnets,
     /// unless a container engine does.
-    pub fn publish_network(&mut self, now: Now, network: &NetworkBody) {
+    pub(crate) fn publish_network(&mut self, now: Now, network: &NetworkBody) {
         let id = network.id;
         if network.allocator == AddressAllocator::Vxmesh {
             let known: Option<&NetworkBody> = self.local.replica.content(&EntryKey::Network(id));
@@ -162,7 +162,7 @@ impl ClusterState {
 
     /// Returns a request for a part of a resource, with this node's own ranges. Fails while these may not be
     /// on the disk, or while another host may allocate as this node.
-    pub fn request_range(&self, resource: IpamResource, want: RangeRequest) -> Result<RpcRequest, String> {
+    pub(crate) fn request_range(&self, resource: IpamResource, want: RangeRequest) -> Result<RpcRequest, String> {
         self.local.check_disk()?;
         self.check_not_cloned()?;
         let held = self.local.replica.entry(&EntryKey::OwnedRanges(self.me(), resource));
@@ -176,7 +176,7 @@ impl ClusterState {
     }
 
     /// Replaces the virtual IPs that this node has given to a service on a network.
-    pub fn publish_vips(&mut self, now: Now, network: &Id, service: &Id, vips: BTreeSet<IpAddr>) {
+    pub(crate) fn publish_vips(&mut self, now: Now, network: &Id, service: &Id, vips: BTreeSet<IpAddr>) {
         // An engine repeats its services, and each write would be deleted at once.
         if is_either_deleted(&self.local.replica, *network, *service) {
             return;

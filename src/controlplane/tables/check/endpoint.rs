@@ -148,7 +148,12 @@ impl Tables {
 
     /// Returns the name and the aliases that an endpoint can have. If `name` is taken or invalid,
     /// the endpoint keeps its old name.
-    pub fn free_names(&self, endpoint: &EndpointRecord, name: &str, aliases: &[String]) -> (String, Vec<String>) {
+    pub(crate) fn free_names(
+        &self,
+        endpoint: &EndpointRecord,
+        name: &str,
+        aliases: &[String],
+    ) -> (String, Vec<String>) {
         let old = endpoint.name.clone();
         let Some(net) = self.network_of(endpoint) else { return (old, Vec::new()) };
 
@@ -182,7 +187,7 @@ impl Tables {
     }
 
     /// Checks that an endpoint may have these addresses.
-    pub fn check_addresses(&self, net: &NetworkRecord, ips: &[IpAddr]) -> Result<(), Refusal> {
+    pub(crate) fn check_addresses(&self, net: &NetworkRecord, ips: &[IpAddr]) -> Result<(), Refusal> {
         for (index, ip) in ips.iter().enumerate() {
             self.check_address(net, &ips[..index], *ip)?;
         }

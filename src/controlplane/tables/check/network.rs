@@ -37,7 +37,7 @@ impl Tables {
     }
 
     /// Checks that a network's name is unique.
-    pub fn check_network_name(&self, network: &NetworkRecord) -> Result<(), Refusal> {
+    pub(crate) fn check_network_name(&self, network: &NetworkRecord) -> Result<(), Refusal> {
         self.check_free_name(&network.name, Some(&network.id))
     }
 
@@ -107,7 +107,7 @@ impl Tables {
     }
 
     /// The pools of subnets that are added to a network.
-    pub fn further_pools(
+    pub(crate) fn further_pools(
         &self,
         network: &NetworkRecord,
         subnets: &[IpNet],

@@ -51,13 +51,13 @@ fn check_conflicts<'a>(
 
 impl Tables {
     /// Chooses missing port numbers of a service, and checks that hosts can open all its ports.
-    pub fn assign_ports(&self, service: &Id, ports: &mut [Published]) -> Result<(), Refusal> {
+    pub(crate) fn assign_ports(&self, service: &Id, ports: &mut [Published]) -> Result<(), Refusal> {
         self.assign_and_check(ports, |other| other.id() != service)
     }
 
     /// Chooses missing port numbers of a new container of this host, and checks its ports. Containers of other hosts
     /// may have the same ports.
-    pub fn assign_local_ports(&self, ports: &mut [Published]) -> Result<(), Refusal> {
+    pub(crate) fn assign_local_ports(&self, ports: &mut [Published]) -> Result<(), Refusal> {
         self.settle_container_ports(None, ports)
     }
 

@@ -72,7 +72,7 @@ impl EngineServiceState {
     }
 
     /// The former targets that an endpoint still has.
-    pub fn former_targets_of(&self, endpoint: &Id) -> impl Iterator<Item = &FormerTarget> {
+    pub(crate) fn former_targets_of(&self, endpoint: &Id) -> impl Iterator<Item = &FormerTarget> {
         let key = EngineServiceState::key(endpoint);
         self.former_targets.iter().filter(move |former| former.endpoints.contains(&key))
     }

@@ -27,7 +27,7 @@ pub struct HostPortRequest {
 impl Control {
     /// Records that an endpoint has its container's default route, and publishes the container's ports. Fails if a port
     /// is taken.
-    pub fn open_gateway(&self, id: &Id, wanted: &[HostPortRequest]) -> Result<(), Error> {
+    pub(crate) fn open_gateway(&self, id: &Id, wanted: &[HostPortRequest]) -> Result<(), Error> {
         // IPv4 and IPv6 may have different gateway endpoints. Publish the ports only once.
         let wanted = if self.lock().node.container_publishes(id) { &[] } else { wanted };
         let until = Instant::now() + PORT_RELEASE_TIMEOUT;
@@ -43,7 +43,7 @@ impl Control {
     }
 
     /// Records that an endpoint no longer has its container's default route, and unpublishes its ports.
-    pub fn close_gateway(&self, id: &Id) -> Result<(), Error> {
+    pub(crate) fn close_gateway(&self, id: &Id) -> Result<(), Error> {
         self.change(|state| {
             state.node.close_gateway(self.now(), id);
             Ok(())

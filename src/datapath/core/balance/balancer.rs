@@ -113,7 +113,7 @@ impl Balancer {
     }
 
     /// Shares the limit of flows, and the backends' loads, with other shards. Call this before the first flow.
-    pub fn share_limit(&mut self, of_host: SharedFlowState) {
+    pub(crate) fn share_limit(&mut self, of_host: SharedFlowState) {
         self.flows.loads.shared = Some(of_host.by_backend.clone());
         self.flows.of_host = of_host;
     }

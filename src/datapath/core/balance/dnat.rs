@@ -196,7 +196,7 @@ impl Balancer {
 
     /// A container's ICMP error quotes a packet after NAT. Returns that packet's source and destination before NAT, or
     /// `None` if it belongs to no flow.
-    pub fn as_sent(&self, vni: Vni, quote: &Quote) -> Option<SocketPair> {
+    pub(crate) fn as_sent(&self, vni: Vni, quote: &Quote) -> Option<SocketPair> {
         let (id, sender) = self.flows.find(&answer_to(vni, quote))?;
         let flow = self.flows.get(id)?;
         let (source, destination) = match sender {

@@ -104,7 +104,7 @@ impl Balancer {
     /// frame, which repeats the client's first packet, to the new backend.
     ///
     /// Returns `None` if the client must get the refusal, for example because no backend is left.
-    pub fn move_on(&mut self, network: &NetworkPlan, refused: &BackendRefusal, now: Now) -> Option<RetriedFlow> {
+    pub(crate) fn move_on(&mut self, network: &NetworkPlan, refused: &BackendRefusal, now: Now) -> Option<RetriedFlow> {
         let id = self.find_refused_flow(network, refused, now)?;
         let flow = self.flows.get(id)?;
         let vip = network.versioned_vip(service(network, flow)?.ip)?;

@@ -281,7 +281,7 @@ impl Balancer {
     }
 
     /// Drops the saved flows that the edge process has not reported.
-    pub fn all_adopted(&mut self) {
+    pub(crate) fn all_adopted(&mut self) {
         self.unadopted = map::map(self.seed);
     }
 

@@ -122,18 +122,18 @@ impl Balancer {
     }
 
     #[inline]
-    pub fn has_notices(&self) -> bool {
+    pub(crate) fn has_notices(&self) -> bool {
         !self.sweep.out.is_empty()
     }
 
     /// Resets all flows to these backends.
-    pub fn reset_backends(&mut self, vni: Vni, backends: &[IpAddr]) {
+    pub(crate) fn reset_backends(&mut self, vni: Vni, backends: &[IpAddr]) {
         self.sweep.resetting.extend(backends.iter().map(|ip| (vni, *ip)));
         self.review();
     }
 
     /// Removes idle UDP flows to these backends, which will soon be detached. Connections continue until they close.
-    pub fn drain_backends(&mut self, vni: Vni, backends: &[IpAddr]) {
+    pub(crate) fn drain_backends(&mut self, vni: Vni, backends: &[IpAddr]) {
         self.sweep.draining.extend(backends.iter().map(|ip| (vni, *ip)));
         self.review();
     }

@@ -102,7 +102,7 @@ pub const MAX_RECORDS_PER_CONTAINER: usize = 110_000;
 /// The maximum number of records of all containers, beside the guaranteed ones.
 pub const MAX_RECORDS_PER_HOST: usize = 250_000;
 /// Records that a container may have even if the host's table is full.
-pub const GUARANTEED_RECORDS: usize = 1024;
+pub(crate) const GUARANTEED_RECORDS: usize = 1024;
 /// From this many records of the host on, sweeps evict finished ones. The rest is for the new flows of one second.
 const NEARLY_FULL_RECORDS: usize = MAX_RECORDS_PER_HOST - MAX_RECORDS_PER_HOST / SWEEP_EVICTION_SHARE;
 /// A sweep evicts at most one in so many of a container's records, so the largest container gives the most.

@@ -113,7 +113,7 @@ pub struct TrafficLink {
 
 impl TrafficLink {
     /// The common link for all remaining traffic.
-    pub fn of_others(outgoing: bool, outcome: ConnectionOutcome) -> TrafficLink {
+    pub(crate) fn of_others(outgoing: bool, outcome: ConnectionOutcome) -> TrafficLink {
         TrafficLink {
             peer: None,
             backend: None,

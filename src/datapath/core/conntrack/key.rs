@@ -25,7 +25,7 @@ impl FlowKey {
     }
 
     /// Whether the flow is TCP or UDP, and not ICMP echo.
-    pub fn is_connection(&self) -> bool {
+    pub(crate) fn is_connection(&self) -> bool {
         matches!(self.protocol, protocol::TCP | protocol::UDP)
     }
 }

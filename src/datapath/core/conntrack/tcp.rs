@@ -44,7 +44,7 @@ impl TcpSegment {
         self.flags & ACK != 0
     }
 
-    pub fn rst(&self) -> bool {
+    pub(crate) fn rst(&self) -> bool {
         self.flags & RST != 0
     }
 
@@ -56,7 +56,7 @@ impl TcpSegment {
 
     /// Sequence number, acknowledgement number and flags of an ACK that does not acknowledge this SYN. It stands for
     /// the challenge ACK (RFC 5961 section 4) of a server that already has a connection with these ports.
-    pub fn of_another(&self) -> (u32, u32, u8) {
+    pub(crate) fn of_another(&self) -> (u32, u32, u8) {
         (0, self.sequence, ACK)
     }
 

@@ -196,7 +196,7 @@ impl NatTable {
 
     /// Handles the exit of the edge process. Returns the TCP connections that are lost. All other flows are removed,
     /// because their next packet begins a new one.
-    pub fn lose_all(&mut self, now: Now) -> Vec<EdgeFlowId> {
+    pub(crate) fn lose_all(&mut self, now: Now) -> Vec<EdgeFlowId> {
         let lost = self.live_flows(NatEntry::is_connected);
         for flow in &lost {
             self.finish(*flow, NatFlowPhase::Lost(now), now);
@@ -206,7 +206,7 @@ impl NatTable {
     }
 
     /// Forgets the flows that are not over. The edge process will report them again.
-    pub fn forget_live(&mut self) {
+    pub(crate) fn forget_live(&mut self) {
         for flow in self.live_flows(|_| true) {
             self.remove(flow);
         }
@@ -254,13 +254,13 @@ impl NatTable {
         self.by_ends.get(flow_key).copied()
     }
 
-    pub fn is_live(&self, flow_key: &FlowKey) -> bool {
+    pub(crate) fn is_live(&self, flow_key: &FlowKey) -> bool {
         let entry = self.find(flow_key).and_then(|flow| self.entries.get(&flow));
         entry.is_some_and(is_live)
     }
 
     /// Whether the external end has a live ingress flow, to any container.
-    pub fn has_client(&self, flow_key: &FlowKey) -> bool {
+    pub(crate) fn has_client(&self, flow_key: &FlowKey) -> bool {
         self.clients.contains_key(&client_of(flow_key))
     }
 
@@ -492,7 +492,7 @@ impl NatTable {
     }
 
     /// The flows of containers and virtual IPs for which `is_there` returns false.
-    pub fn stranded(&self, is_there: impl Fn(Vni, IpAddr) -> bool) -> Vec<EdgeFlowId> {
+    pub(crate) fn stranded(&self, is_there: impl Fn(Vni, IpAddr) -> bool) -> Vec<EdgeFlowId> {
         // There are far fewer containers than flows.
         if self.live.keys().all(|(vni, ip, _)| is_there(*vni, *ip)) {
             return Vec::new();

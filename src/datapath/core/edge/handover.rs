@@ -18,10 +18,10 @@ use super::EdgeFlowId;
 use super::inspector::NameInspector;
 use super::message::{ContainerSocket, EdgeFlowOrigin};
 
-pub const HANDOVER_READY: &[u8] = &[1];
-pub const HANDOVER_TAKEN: &[u8] = &[2];
+pub(crate) const HANDOVER_READY: &[u8] = &[1];
+pub(crate) const HANDOVER_TAKEN: &[u8] = &[2];
 /// The most descriptors in a message.
-pub const MAX_HANDOVER_FDS: usize = 6;
+pub(crate) const MAX_HANDOVER_FDS: usize = 6;
 
 /// A part of what an edge process has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -54,7 +54,7 @@ impl IngressHandshakes {
 
     /// Whether a container's segment belongs to an older connection than the handshake with its key. A segment that
     /// acknowledges the SYN removes the handshake.
-    pub fn is_of_older_connection(&mut self, flow_key: &FlowKey, segment: &TcpSegment) -> bool {
+    pub(crate) fn is_of_older_connection(&mut self, flow_key: &FlowKey, segment: &TcpSegment) -> bool {
         if self.pending.is_empty() || segment.rst() {
             return false;
         }

@@ -8,7 +8,7 @@ use crate::wire::http::{self, RequestHead};
 use crate::wire::tls;
 
 /// So many bytes always decide. It is the longest head of a request, and fits into a socket's first receive window.
-pub const MAX_INSPECTED_LEN: usize = 32 << 10;
+pub(crate) const MAX_INSPECTED_LEN: usize = 32 << 10;
 
 const _: () = assert!(MAX_INSPECTED_LEN >= tls::MAX_CLIENT_HELLO_STREAM_LEN);
 
@@ -71,7 +71,7 @@ impl NameInspector {
     }
 
     /// Whether the client has yet to say anything that passes.
-    pub fn awaits_client(&self) -> bool {
+    pub(crate) fn awaits_client(&self) -> bool {
         matches!(self.expected, Expected::ClientHello | Expected::FirstRequest)
     }
 

@@ -44,7 +44,7 @@ pub struct EdgeFlowId(pub u32);
 /// The first id that the edge process assigns, to ingress flows. The daemon assigns those below, to egress flows.
 pub const FIRST_INGRESS_FLOW: u32 = 1 << 21;
 /// All ids are below this, so that they fit the host bits of [`FLOWS_V4`].
-pub const FLOW_ID_LIMIT: u32 = 1 << 22;
+pub(crate) const FLOW_ID_LIMIT: u32 = 1 << 22;
 
 /// The edge's own address in its namespace.
 pub const EDGE_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);

@@ -229,7 +229,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
     }
 
     /// Whether the client has a live flow from its port, to any container.
-    pub fn has_client(&self, flow_key: &FlowKey, now: Now) -> bool {
+    pub(crate) fn has_client(&self, flow_key: &FlowKey, now: Now) -> bool {
         let client = client_of(flow_key);
         let lowest = SocketAddr::from(([0; 4], 0));
         let flows = self.by_client.range((client, lowest)..).take_while(|(of, _)| *of == client);

@@ -14,7 +14,7 @@ const GATEWAY_DNS_PORT: u16 = 53;
 const DNS_UDP_HEADER_LEN: usize = 8;
 
 /// Whether a frame to the gateway looks like a query. Only checks the headers.
-pub fn is_question(view: &View) -> bool {
+pub(crate) fn is_question(view: &View) -> bool {
     view.protocol == protocol::UDP && !view.fragment && view.ports.1 == GATEWAY_DNS_PORT
 }
 

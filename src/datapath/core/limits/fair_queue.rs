@@ -40,7 +40,7 @@ impl<K: Hash + Eq> FairShare<K> {
 
     /// Whether there is an overload.
     #[inline]
-    pub fn is_limiting(&self) -> bool {
+    pub(crate) fn is_limiting(&self) -> bool {
         self.share.is_some()
     }
 
@@ -59,7 +59,7 @@ impl<K: Hash + Eq> FairShare<K> {
     }
 
     /// Records the queueing delay of the newest frame just dequeued; zero if the queue is empty.
-    pub fn record_delay(&mut self, now: Now, waited: Duration) {
+    pub(crate) fn record_delay(&mut self, now: Now, waited: Duration) {
         self.waited = self.waited.min(waited);
         if now < self.window_ends {
             return;

@@ -146,7 +146,7 @@ impl Plan {
 
     /// Whether a network's TCP segments to this VTEP may have partial checksums. A foreign VTEP may have got the
     /// address of a node that is away.
-    pub fn takes_partial_checksums(&self, vni: Vni, vtep: IpAddr) -> bool {
+    pub(crate) fn takes_partial_checksums(&self, vni: Vni, vtep: IpAddr) -> bool {
         self.partial_checksums.contains_key(&vtep) && self.network(vni).is_some_and(|network| !network.is_foreign(vtep))
     }
 
@@ -562,7 +562,7 @@ impl NetworkPlan {
 
     /// The shard that receives frames to this MAC, on a host with several workers.
     #[inline]
-    pub fn shard_for(&self, mac: Mac) -> ShardId {
+    pub(crate) fn shard_for(&self, mac: Mac) -> ShardId {
         if mac.is_multicast() || mac == self.router_mac { ShardId::COMMON } else { ShardId::of(mac) }
     }
 
@@ -578,12 +578,12 @@ impl NetworkPlan {
     }
 
     /// The MAC of the endpoint whose own address this is.
-    pub fn owner_of(&self, ip: IpAddr) -> Option<Mac> {
+    pub(crate) fn owner_of(&self, ip: IpAddr) -> Option<Mac> {
         self.neighbors.get(&ip).map(|neighbor| neighbor.mac)
     }
 
     /// Whether endpoints may use addresses besides their own.
-    pub fn shares_addresses(&self) -> bool {
+    pub(crate) fn shares_addresses(&self) -> bool {
         !self.allowed.is_empty()
     }
 
@@ -604,17 +604,17 @@ impl NetworkPlan {
     }
 
     /// Whether an endpoint may have an address besides its own.
-    pub fn may_have(&self, ip: IpAddr, by: &Neighbor) -> bool {
+    pub(crate) fn may_have(&self, ip: IpAddr, by: &Neighbor) -> bool {
         self.can_share(ip) && self.allowed.may_have(ip, by)
     }
 
     /// Whether an endpoint may send from an address that is not its own.
-    pub fn may_send(&self, ip: IpAddr, by: &Neighbor) -> bool {
+    pub(crate) fn may_send(&self, ip: IpAddr, by: &Neighbor) -> bool {
         self.can_share(ip) && is_unicast_source(ip) && self.allowed.may_send(ip, by)
     }
 
     /// Whether an endpoint at this TAP or VTEP may send from an address that is not its own.
-    pub fn may_send_at(&self, ip: IpAddr, place: ForwardTarget) -> bool {
+    pub(crate) fn may_send_at(&self, ip: IpAddr, place: ForwardTarget) -> bool {
         self.can_share(ip) && is_unicast_source(ip) && self.allowed.may_send_at(ip, place)
     }
 
@@ -630,7 +630,7 @@ impl NetworkPlan {
     }
 
     /// Records that an endpoint has an address besides its own.
-    pub fn note_holder(&self, ip: IpAddr, by: Neighbor) {
+    pub(crate) fn note_holder(&self, ip: IpAddr, by: Neighbor) {
         self.allowed.record_holder(ip, by);
     }
 
@@ -661,12 +661,12 @@ impl NetworkPlan {
     }
 
     /// As [`NetworkPlan::vip`], with its [`Vip::version`].
-    pub fn versioned_vip(&self, ip: IpAddr) -> Option<(u64, &Vip)> {
+    pub(crate) fn versioned_vip(&self, ip: IpAddr) -> Option<(u64, &Vip)> {
         self.vips.get(&ip).map(|(version, vip)| (*version, &**vip))
     }
 
     /// Whether the network has services, or endpoints with published ports.
-    pub fn has_servers(&self) -> bool {
+    pub(crate) fn has_servers(&self) -> bool {
         !self.servers.is_empty() || !self.vips.is_empty()
     }
 
@@ -748,7 +748,7 @@ impl NetworkPlan {
     }
 
     /// Whether ingress traffic may reach the network through this VTEP.
-    pub fn is_ingress_vtep(&self, vtep: IpAddr) -> bool {
+    pub(crate) fn is_ingress_vtep(&self, vtep: IpAddr) -> bool {
         let egress = self.exit.as_ref().filter(|_| !self.published.is_empty());
         egress.is_some_and(|egress| egress.hosts.contains(&vtep))
     }

@@ -28,7 +28,7 @@ use rand_core::{Rng, SeedableRng};
 use super::Now;
 
 /// After this many lost probes, a size counts as too large (RFC 8899, section 5.1.2).
-pub const MAX_PMTU_PROBES: u32 = 3;
+pub(crate) const MAX_PMTU_PROBES: u32 = 3;
 /// Unanswered probes that are remembered for each peer: those of at least 15 s.
 const MAX_PENDING_PMTU_PROBES: usize = 32;
 

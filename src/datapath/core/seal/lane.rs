@@ -18,10 +18,10 @@ use crate::wire::vxlan::Vni;
 /// The lanes in a row: one from each sending shard. A row belongs to one receiving shard.
 pub const LANES_PER_ROW: u8 = 16;
 
-/// The replay window of a lane, in datagrams: as large as WireGuard's. At 4 million datagrams a second this is 2 ms.
-pub const LANE_REPLAY_WINDOW: u64 = LaneReplayWindow::SIZE;
-
+/// The replay window of a lane: as large as WireGuard's. At 4 million datagrams a second this is 2 ms.
 type LaneReplayWindow = ReplayWindow<129>;
+#[cfg(test)]
+const LANE_REPLAY_WINDOW: u64 = LaneReplayWindow::SIZE;
 
 /// Derives the key of a lane from its direction's.
 fn lane_key(secret: &Zeroizing<[u8; 32]>, lane: u8) -> Zeroizing<[u8; 32]> {
@@ -95,7 +95,7 @@ impl LaneSender {
     }
 
     /// Whether a rekey is due ([`CipherSuite::rekey_after`]).
-    pub fn needs_rekey(&self) -> bool {
+    pub(crate) fn needs_rekey(&self) -> bool {
         self.counter >= self.suite.rekey_after()
     }
 }
@@ -134,7 +134,7 @@ impl LaneReceiver {
     /// # Errors
     /// After an error, the text must not be used. [`DropReason::SealedLane`] for a lane that does not
     /// exist, [`DropReason::SealedReplay`] for a datagram that was opened before or is older than
-    /// [`LANE_REPLAY_WINDOW`], [`DropReason::SealedForged`] if the lane's key did not seal the datagram,
+    /// the replay window, [`DropReason::SealedForged`] if the lane's key did not seal the datagram,
     /// [`DropReason::SealedExpired`] if the key was used too often ([`CipherSuite::reject_after`]).
     pub fn open(&mut self, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, DropReason> {
         let sender = header.lane.wrapping_sub(self.first);

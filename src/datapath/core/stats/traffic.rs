@@ -72,7 +72,7 @@ struct AtomicVolume {
 
 impl TrafficMeter {
     /// Only the worker that serves `by` may call this.
-    pub fn count_sent(&self, by: ShardId, volume: TrafficVolume) {
+    pub(crate) fn count_sent(&self, by: ShardId, volume: TrafficVolume) {
         self.0[by.index()].sent.add(volume);
     }
 

@@ -44,14 +44,14 @@ impl<'a> VtepAdmission<'a> {
 impl Encap {
     /// The encapsulation between this host and a VTEP, on a network that has this one.
     #[inline]
-    pub fn towards(self, plan: &Plan, vtep: IpAddr) -> Encap {
+    pub(crate) fn towards(self, plan: &Plan, vtep: IpAddr) -> Encap {
         if plan.seals_all_to(vtep) { Encap::Sealed } else { self }
     }
 }
 
 impl NetworkPlan {
     /// How the network's frames cross the underlay between public hosts.
-    pub fn encap(&self) -> Encap {
+    pub(crate) fn encap(&self) -> Encap {
         if self.encrypted.is_some() { Encap::Sealed } else { Encap::Plain }
     }
 }

@@ -38,7 +38,7 @@ impl Switch {
     }
 
     /// Counters of flows through virtual IPs.
-    pub fn flow_stats(&self) -> BalancerStats {
+    pub(crate) fn flow_stats(&self) -> BalancerStats {
         self.inside.balancer.stats()
     }
 

@@ -122,7 +122,7 @@ impl Switch {
     }
 
     /// The switch of one among several shards. All of them count their flows in `flows`.
-    pub fn of_shard(seed: u64, shard: ShardId, flows: SharedFlowState) -> Switch {
+    pub(crate) fn of_shard(seed: u64, shard: ShardId, flows: SharedFlowState) -> Switch {
         // With one seed, all shards would begin with the same backend.
         let mut switch = Switch::new(seed ^ shard.index() as u64);
         switch.inside.shard = shard;
@@ -143,7 +143,7 @@ impl Switch {
 
     /// Whether [`Switch::notices`] may have any.
     #[inline]
-    pub fn has_notices(&self) -> bool {
+    pub(crate) fn has_notices(&self) -> bool {
         self.inside.balancer.has_notices() || !self.inside.notices.is_empty()
     }
 
@@ -217,7 +217,7 @@ impl Switch {
     }
 
     /// Handles a frame that another shard's switch has sent to `port`. Returns whether to deliver the frame.
-    pub fn from_shard(
+    pub(crate) fn on_shard_frame(
         &mut self,
         plan: &Plan,
         now: Now,
@@ -237,7 +237,7 @@ impl Switch {
     }
 
     /// Takes the FDB updates for the other shards since the last call.
-    pub fn take_fdb_updates(&mut self) -> Vec<FdbUpdate> {
+    pub(crate) fn take_fdb_updates(&mut self) -> Vec<FdbUpdate> {
         self.inside.fdb.updates.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
@@ -462,7 +462,7 @@ impl Switch {
     /// Writes an ICMP "packet too big" for a frame of `port` that the underlay refused. `mtu` is
     /// the largest inner IP packet that fits. `true` if the error is in [`Switch::reply`], and
     /// `false` if the rate limit forbids it.
-    pub fn too_big(&mut self, plan: &Plan, now: Now, port: PortId, frame: &[u8], view: &View, mtu: u16) -> bool {
+    pub(crate) fn too_big(&mut self, plan: &Plan, now: Now, port: PortId, frame: &[u8], view: &View, mtu: u16) -> bool {
         let Some((network, port)) = plan.port(port) else { return false };
         let sent = self.inside.as_sent(network.vni, frame, view);
         let frame = sent.as_deref().unwrap_or(frame);

@@ -157,7 +157,7 @@ impl ShardForwarder {
 
         // This shard has the container's flows through virtual IPs. Its switch reverses their NAT, and holds back a
         // backend's refusal if it can try another backend.
-        let is_to_deliver = self.switch.from_shard(plan, now, port, frame, &view, &offload);
+        let is_to_deliver = self.switch.on_shard_frame(plan, now, port, frame, &view, &offload);
         if is_to_deliver {
             // While this flag is set, `deliver` exempts the frame from the container's ingress rules.
             self.ports.handoff.is_of_own_host = is_of_own_host;

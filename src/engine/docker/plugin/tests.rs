@@ -58,7 +58,7 @@ async fn with_host(test: impl FnOnce(MockDockerHost) + Send + 'static) {
             ..Default::default()
         };
         let rule = RuleSpec::new(Action::Deny, Direction::Egress, "private");
-        let shop = control.provide_network_with_rules(&new, [7; 32], &[rule])?.id;
+        let shop = control.provide_network(&new, [7; 32], &[rule])?.id;
         let docker = Arc::new(DockerDriver::new(control, &socket)?);
         docker.known().containers.match_list([]);
         test(MockDockerHost { docker, lists, shop });
@@ -402,7 +402,7 @@ async fn a_container_is_not_plain_if_another_of_its_networks_may_give_it_rules()
             [(1, "front", false), (2, "side", false), (3, "back", true)].map(|(number, name, internal)| {
                 let subnets = vec![format!("10.202.{number}.0/24").parse().unwrap()];
                 let new = NewNetwork { name: name.into(), internal, subnets, ..Default::default() };
-                host.docker.control.provide_network(&new, [number; 32]).unwrap().id
+                host.docker.control.provide_network(&new, [number; 32], &[]).unwrap().id
             });
         let remember = |host: &MockDockerHost, second: &str, options: Value| {
             let joined = |options| json!({ "NetworkID": "", "EndpointID": "", "DriverOpts": options });

@@ -74,7 +74,7 @@ pub struct KernelFinding {
 
 /// Tries all parts in a new network namespace, which is gone afterwards. The kernel may load
 /// modules, as for a container engine.
-pub fn examine() -> Vec<KernelFinding> {
+pub(crate) fn examine() -> Vec<KernelFinding> {
     if !geteuid().is_root() {
         return KernelPart::ALL.map(without_root).into();
     }

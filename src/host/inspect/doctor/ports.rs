@@ -12,7 +12,7 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// A port that the daemon needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct PortFinding {
+pub(crate) struct PortFinding {
     pub port: u16,
     pub protocol: Protocol,
     /// The traffic that uses the port.
@@ -36,7 +36,7 @@ impl PortFinding {
 }
 
 /// Tries the VXLAN and gossip ports. `daemon` is the PID of this host's daemon.
-pub fn examine((data, gossip): (u16, u16), daemon: Option<u32>) -> Vec<PortFinding> {
+pub(crate) fn examine((data, gossip): (u16, u16), daemon: Option<u32>) -> Vec<PortFinding> {
     let wanted =
         [(data, Protocol::Udp, "containers"), (gossip, Protocol::Udp, "cluster"), (gossip, Protocol::Tcp, "cluster")];
 

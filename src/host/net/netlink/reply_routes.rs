@@ -271,7 +271,7 @@ impl Netlink {
     }
 
     /// Removes the rules for an interface's addresses. The route goes with the interface.
-    pub fn unroute_answers(&self, link: &KernelLink, addresses: &[IpAddr]) {
+    pub(crate) fn unroute_answers(&self, link: &KernelLink, addresses: &[IpAddr]) {
         for ip in addresses {
             let deleted = self.list_rules(*ip).and_then(|rules| {
                 let mut of_address = rules.into_iter().filter(|rule| reply_rule_source(rule) == Some(*ip));

@@ -75,7 +75,7 @@ impl Netlink {
     }
 
     /// The unicast routes of all tables, the main table first. VPNs such as Tailscale have a table of their own.
-    pub fn all_routes(&self) -> Result<Vec<KernelRoute>, Error> {
+    pub(crate) fn all_routes(&self) -> Result<Vec<KernelRoute>, Error> {
         let mut main = Vec::new();
         let mut others = Vec::new();
         self.visit_routes(&mut |route, message| match is_in_main_table(&message) {
@@ -144,12 +144,6 @@ impl Netlink {
         Ok(())
     }
 
-    /// Adds default routes through an interface, one for each family. A family that has a default
-    /// route keeps it.
-    pub fn add_default_routes(&self, link: &KernelLink, gateways: &[IpAddr]) -> Result<(), Error> {
-        gateways.iter().try_for_each(|to| self.add_default_route(link, *to, DefaultRoutePriority::Sole).map(drop))
-    }
-
     /// Adds a default route, and returns whether there was none. A sandbox on several networks keeps the one of the
     /// first network.
     pub(crate) fn add_default_route(
@@ -192,7 +186,7 @@ impl Netlink {
 
     /// Adds a route to a subnet through an interface of the switch. IPv4 packets have at most `mtu`
     /// bytes there.
-    pub fn add_route(&self, link: &KernelLink, to: IpNet, mtu: u16) -> Result<(), Error> {
+    pub(crate) fn add_route(&self, link: &KernelLink, to: IpNet, mtu: u16) -> Result<(), Error> {
         let mut route = to_switch(link, to);
         route.attributes.extend(metrics(to, mtu, None));
         self.put_route(route).map_err(failed(format!("cannot add a route to {to} through {}", link.name)))
@@ -200,7 +194,7 @@ impl Netlink {
 
     /// As [`Netlink::add_route`], and TCP connections over the route use cubic if the kernel has
     /// it. BBR, the default of many hosts, would be paced by timers.
-    pub fn add_unpaced_route(&self, link: &KernelLink, to: IpNet, mtu: u16) -> Result<(), Error> {
+    pub(crate) fn add_unpaced_route(&self, link: &KernelLink, to: IpNet, mtu: u16) -> Result<(), Error> {
         let mut route = to_switch(link, to);
         let cubic = RouteMetric::CcAlgo("cubic".to_owned());
         route.attributes.extend(metrics(to, mtu, Some(cubic)));
@@ -230,7 +224,7 @@ impl Netlink {
         self.wait(request).map_err(refused(format!("cannot remove the route to {to}")))
     }
 
-    pub fn put_route(&self, route: RouteMessage) -> io::Result<()> {
+    pub(crate) fn put_route(&self, route: RouteMessage) -> io::Result<()> {
         self.wait(self.handle.route().add(route).execute()).map_err(reason)
     }
 }

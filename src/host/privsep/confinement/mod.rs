@@ -22,7 +22,7 @@ const DAEMON_CAPABILITIES: CapabilitySet = CapabilitySet::NET_ADMIN
     .union(CapabilitySet::SYS_ADMIN);
 
 /// Looks up the user that the daemon is to become.
-pub fn find_user(name: &str) -> Result<User, Error> {
+pub(crate) fn find_user(name: &str) -> Result<User, Error> {
     match User::from_name(name) {
         Ok(Some(user)) if user.uid.is_root() || user.gid.as_raw() == 0 => Err(Error::Setup(format!(
             "user {name:?} has root's user id or group id: choose a different user, or omit --user"

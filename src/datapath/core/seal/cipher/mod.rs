@@ -61,7 +61,7 @@ impl CipherSuite {
     }
 
     /// Datagrams that one key seals before a new key is needed.
-    pub const fn rekey_after(self) -> u64 {
+    pub(crate) const fn rekey_after(self) -> u64 {
         match self {
             CipherSuite::ChaCha20Poly1305 => 1 << 60,
             CipherSuite::Aes256Gcm => 1 << 26,

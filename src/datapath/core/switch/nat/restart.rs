@@ -67,7 +67,7 @@ impl NatState {
     }
 
     /// A number that changes with each new path.
-    pub fn return_path_serial(&self) -> u64 {
+    pub(crate) fn return_path_serial(&self) -> u64 {
         self.host_processes.serial() + self.remote_clients.serial()
     }
 }

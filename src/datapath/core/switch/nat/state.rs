@@ -204,7 +204,7 @@ impl NatState {
     }
 
     /// Whether a packet of the edge process belongs to a known flow.
-    pub fn knows_flow(&self, view: &View) -> bool {
+    pub(crate) fn knows_flow(&self, view: &View) -> bool {
         EdgeFlowId::at(view.destination).is_some_and(|flow| self.flows.get(flow).is_some())
     }
 
@@ -213,7 +213,7 @@ impl NatState {
     }
 
     /// How often there was no room for the return path of a connection.
-    pub fn return_paths_refused(&self) -> u64 {
+    pub(crate) fn return_paths_refused(&self) -> u64 {
         self.remote_clients.refused + self.host_processes.refused
     }
 
@@ -223,12 +223,12 @@ impl NatState {
     }
 
     /// Takes the edge process's limits that were reached since the last call.
-    pub fn take_full(&mut self) -> Vec<EdgeQuotaReached> {
+    pub(crate) fn take_full(&mut self) -> Vec<EdgeQuotaReached> {
         std::mem::take(&mut self.full)
     }
 
     #[inline]
-    pub fn has_orders(&self) -> bool {
+    pub(crate) fn has_orders(&self) -> bool {
         !self.orders.is_empty()
     }
 
@@ -238,13 +238,13 @@ impl NatState {
     }
 
     /// Handles the exit of the edge process. Clients that entered at other hosts stay.
-    pub fn lose_edge(&mut self, now: Now) {
+    pub(crate) fn lose_edge(&mut self, now: Now) {
         self.lost.extend(self.flows.lose_all(now));
         self.forget_edge();
     }
 
     /// Forgets what the edge process has reported, before the daemon connects to it again.
-    pub fn forget_edge(&mut self) {
+    pub(crate) fn forget_edge(&mut self) {
         self.flows.forget_live();
         self.orders.clear();
         self.complete = false;
