@@ -61,7 +61,7 @@ const BY_ARGUMENT: &[(&str, &str)] = &[
     ("swarms", "k3v8x2 (managed by host-a), p9d4m7 (managed by host-c)"),
     ("used", "240"),
     ("user", "container web"),
-    ("version", "0.4.0"),
+    ("version", "0.10.0"),
     ("vni", "4096"),
     ("voters", "host-a, host-b, host-c"),
     ("which", "between workers"),
