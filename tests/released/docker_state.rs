@@ -130,7 +130,8 @@ fn networks_that_compose_has_recreated_under_0_8_stay_adopted_or_apart() {
     host.run(&format!("touch {STARTING}"));
     start_daemon(host, "h2");
 
-    // At a boot, only the daemon's own tables tell which network is which. dockerd knows `shop_default` as 10.113.4.0/24.
+    // At a boot, only the daemon's own tables tell which network is which.
+    // dockerd knows `shop_default` as 10.113.4.0/24.
     start_container(host, "shop-app").unwrap();
     assert!(address_of(host, "shop-app").starts_with("10.113.0."));
     start_container(host, "blog-app").unwrap();

@@ -111,7 +111,7 @@ impl Files {
         assert!(same, "{differences:#?}");
     }
 
-    /// As [`Files::wait_same_lists`], for the lists, the export and the token that each state in [`WITH_OWN_TESTS`] has.
+    /// As [`Files::wait_same_lists`], for the lists, the export and the token of each state in [`WITH_OWN_TESTS`].
     pub(crate) fn wait_same_output(&self, vxmesh: impl Fn(&str) -> String, rename: impl Fn(&str) -> String) {
         let inspect = |what: &str, list: &str, key: &str| {
             let rows = self.list(list);

@@ -4,7 +4,7 @@
 //!
 //! | host | its Docker |
 //! | --- | --- |
-//! | `host-1` | manages a swarm, with the networks `front`, `back` and `spare`, and the services `web`, `db` and `idle` |
+//! | `host-1` | manages a swarm, with networks `front`, `back` and `spare`, and services `web`, `db` and `idle` |
 //! | `host-2` | is a worker |
 //! | `host-3` | is in no swarm, so its daemon removes the unused records of swarms that have ended |
 
@@ -55,7 +55,7 @@ fn start(underlay: &Underlay, number: u8) -> Host {
     host
 }
 
-/// How the hosts' networks, services and rules differ from the recorded ones. Services have their virtual IPs and ports.
+/// How the hosts' networks, services and rules differ from the recorded ones. That includes virtual IPs and ports.
 fn differences(hosts: &[&Host]) -> Vec<String> {
     // Whether a port is `closed` follows its backends, and is not stored.
     let ignored = [LIVE, &["Peers", "closed"]].concat();

@@ -181,8 +181,8 @@ fn state(page: &mut MetricsPage, status: &api::Status) {
     problems(page, &status.problems);
 }
 
-/// One sample for each kind that has problems, or else a single 0 without labels. Queries with `> 0`, `== 0` and `sum()`
-/// work only if no kind ever has a sample of 0, and no total is exported next to the kinds.
+/// One sample for each kind that has problems, or else a single 0 without labels. Queries with `> 0`, `== 0` and
+/// `sum()` work only if no kind ever has a sample of 0, and no total is exported next to the kinds.
 fn problems(page: &mut MetricsPage, problems: &[api::Problem]) {
     let mut samples: BTreeMap<String, usize> = BTreeMap::new();
     for problem in problems {

@@ -77,7 +77,7 @@ fn check_tables_match(world: &World) {
         assert_eq!(managed, BTreeSet::from_iter(world.live_swarms().map(|swarm| swarm.id.clone())), "{world}");
         let known = tables.networks().filter(|network| network.allocator == AddressAllocator::Engine).map(|n| n.id);
         let known: BTreeSet<Id> = known.chain(tables.services().filter(|s| s.is_of_swarm()).map(|s| s.id)).collect();
-        // Only the leader of the only swarm removes a network without an owner. Workers of an ended swarm remove nothing.
+        // Only the leader of the only swarm removes a network without an owner. An ended swarm's workers remove none.
         let may_stay = |id: &Id| {
             managed.is_empty() && !world.has_host_without_swarm()
                 || managed.len() != 1 && node.swarm_of_network(id).is_none() && tables.get_network(id).is_some()
