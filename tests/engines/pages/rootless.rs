@@ -96,7 +96,9 @@ fn two_users_without_root_follow_the_page() {
 
     a.run("vxmesh status --all | grep 'bpf-sk-lookup *off *needs root'");
     let explained = a.run("vxmesh explain --from-outside 8080");
-    assert!(explained.contains("forwards 8080/tcp itself") && explained.contains("forwards to shop"), "{explained}");
+    assert!(explained.contains("forwards 8080/tcp itself") && !explained.contains("host-2"), "{explained}");
+    let explained = a.run("vxmesh explain --from-outside 8081");
+    assert!(explained.contains("forwards to site-1"), "{explained}");
 
     pings_leave_where_the_host_allows_it(&underlay, a);
     what_needs_root_says_so(a);

@@ -60,6 +60,11 @@ impl PortReport {
     fn is_closed(&self) -> bool {
         self.state.as_ref().is_ok_and(|state| state.closed.is_some())
     }
+
+    /// Whether the port belongs to other hosts, and Docker does not open it on this one either.
+    fn is_only_elsewhere(&self) -> bool {
+        self.state.as_ref().is_ok_and(|state| state.is_elsewhere && !is_open_in_docker(state, None))
+    }
 }
 
 /// The published port that an explanation is about.
@@ -106,7 +111,8 @@ impl Control {
 
         let mut steps = StepLog::new(&self.options.name);
         let is_host_named = named_host.is_some();
-        let open_hosts = trace.find_hosts_with_open_port(&mut steps, hosts, named_address, is_host_named).await;
+        let open_hosts =
+            trace.find_hosts_with_open_port(&mut steps, &backends, hosts, named_address, is_host_named).await;
         trace.make_test_connections(&mut steps, &backends, open_hosts).await;
 
         // Each host has its own view of the backends. If a test connection has succeeded, a failure that this host's
@@ -171,6 +177,7 @@ impl IngressTrace<'_> {
     async fn find_hosts_with_open_port(
         self,
         steps: &mut StepLog,
+        backends: &PortBackends,
         hosts: Vec<EntryHost>,
         mut address: Option<IpAddr>,
         mut is_named: bool,
@@ -194,6 +201,11 @@ impl IngressTrace<'_> {
 
         // If clients can choose another host, a port that is served only elsewhere is a warning, not a failure.
         let may_use_other_host = !is_named && !reports.iter().all(PortReport::is_closed);
+        // Nobody expects a container's own port on other hosts, so they get no row.
+        if may_use_other_host && !backends.is_for_all_hosts {
+            reports.retain(|report| !report.is_only_elsewhere());
+        }
+
         let mut open_hosts = Vec::new();
         for report in reports {
             let Some(mut host) = self.judge_port(steps, report, address, may_use_other_host) else { continue };

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
 use vxmesh_controlplane::compact::OrderBy;
-use vxmesh_controlplane::tables::{EndpointRecord, PortRange, Published, ServiceRecord, Tables, listed};
+use vxmesh_controlplane::tables::{EndpointRecord, PortRange, PublishMode, Published, ServiceRecord, Tables, listed};
 use vxmesh_datapath::core::policy::is_public;
 use vxmesh_datapath::core::probe::MAX_PROBE_TARGETS;
 use vxmesh_datapath::wire::protocol::Protocol;
@@ -25,6 +25,8 @@ pub(super) struct PortBackends {
     endpoints: Vec<(EndpointRecord, u16)>,
     /// Whether the calls of one client go to several backends: there is a service without affinity.
     pub(super) spreads_one_client: bool,
+    /// Whether clients may expect the port on any host. A container's own port, as with `-p`, belongs to one host.
+    pub(super) is_for_all_hosts: bool,
 }
 
 /// Finds the services and containers that publish `port`, for the `explain` of a connection from outside the cluster.
@@ -51,6 +53,7 @@ pub(super) fn find(
         let _ = backends::report(steps, &state.node, (service, &networks), &of_service);
         // Without session affinity, repeated connections of one client go to different backends.
         behind_port.spreads_one_client |= service.affinity.is_none();
+        behind_port.is_for_all_hosts = true;
         behind_port.of_services.push((of_service, published.target));
     }
 
@@ -60,6 +63,7 @@ pub(super) fn find(
     for endpoint in tables.endpoints().chain(&on_silent_nodes) {
         let Some(published) = find_port(&endpoint.published, port, protocol) else { continue };
         steps.ok(StepKind::Route, format!("{} publishes {published}", endpoint.name));
+        behind_port.is_for_all_hosts |= published.mode == PublishMode::Ingress;
         behind_port.endpoints.push((endpoint.clone(), published.target));
     }
     steps.record_silent_owner(silent_host_of_port(&state.node, control.now(), port, protocol));
