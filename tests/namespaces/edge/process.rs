@@ -678,9 +678,10 @@ fn errors_of_udp_name_who_sent_them() {
     let _far = far_host(&lab);
     for family in 0..2 {
         let [near, far] = [OUTSIDE[family], FAR[family]].map(|ip| ip.parse::<IpAddr>().unwrap());
-        // Hop limits of the container, and the expected errors.
-        let cases = [(64, far, EgressFailure::Refused), (1, near, EgressFailure::HopLimit)];
-        for (i, (hops, who, failure)) in cases.into_iter().enumerate() {
+        // Hop limits of the container, and the expected errors with their ICMP type and code.
+        let (port_unreachable, time_exceeded) = ([(3, 3), (1, 4)][family], [(11, 0), (3, 0)][family]);
+        let cases = [(64, far, port_unreachable), (1, near, time_exceeded)];
+        for (i, (hops, who, icmp)) in cases.into_iter().enumerate() {
             let flow = EdgeFlowId(2 * family as u32 + i as u32);
             let to = SocketAddr::new(far, 33434);
             lab.daemon.order(&EdgeOrder::Relay { flow, from: container(flow), to });
@@ -692,7 +693,10 @@ fn errors_of_udp_name_who_sent_them() {
                 socket.set_unicast_hops_v6(hops).unwrap();
             }
             inside.send(b"is anybody there?").unwrap();
-            lab.daemon.expect(&EdgeReport::Error { flow, from: who, failure });
+
+            let report = lab.daemon.next_report();
+            let EdgeReport::IcmpError { flow: failed, error } = report else { panic!("{report:?}") };
+            assert_eq!((failed, error.from, (error.kind, error.code)), (flow, who, icmp));
         }
     }
 }
