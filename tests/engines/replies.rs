@@ -49,39 +49,38 @@ enum Via {
     Vpn,
 }
 
-/// A situation, and what must hold in it. A client on the second network is answered in all of them.
+/// A situation, and what must hold in it. Clients outside and on the second network are answered in all of them.
 #[derive(Debug)]
 struct Row {
     setup: Setup,
     default_route: Via,
     /// The route of a socket that is bound to the address on `front`.
     bound_socket: Via,
-    /// If not, the replies take the default route.
-    answers_outside: bool,
     learns_path_mtu: bool,
 }
 
 /// Each server goes through its rows in this order.
-const TABLE: [Row; 14] = {
+const TABLE: [Row; 15] = {
     use {Setup::*, Via::*};
-    const fn row(setup: Setup, default_route: Via, bound_socket: Via, outside: bool, mtu: bool) -> Row {
-        Row { setup, default_route, bound_socket, answers_outside: outside, learns_path_mtu: mtu }
+    const fn row(setup: Setup, default_route: Via, bound_socket: Via, learns_path_mtu: bool) -> Row {
+        Row { setup, default_route, bound_socket, learns_path_mtu }
     }
     [
-        row(Docker, Front, Front, true, true),
-        row(Docker, SecondNetwork, Front, true, true),
-        row(Docker, GatewayContainer, GatewayContainer, true, false),
-        row(Docker, Vpn, Vpn, true, false),
-        row(DockerWithBridge, Front, Front, true, false),
-        row(DockerWithBridge, SecondNetwork, SecondNetwork, true, false),
-        row(DockerWithBridge, GatewayContainer, GatewayContainer, true, false),
-        row(DockerWithBridge, Vpn, Vpn, true, false),
-        row(AttachedFirst, Front, Front, true, true),
-        row(AttachedFirst, GatewayContainer, GatewayContainer, false, false),
-        row(AttachedFirst, Vpn, Vpn, true, false),
-        row(AttachedLater, SecondNetwork, Front, true, true),
-        row(AttachedLater, GatewayContainer, Front, true, true),
-        row(AttachedLater, Vpn, Front, true, false),
+        row(Docker, Front, Front, true),
+        row(Docker, SecondNetwork, Front, true),
+        row(Docker, GatewayContainer, GatewayContainer, false),
+        row(Docker, Vpn, Vpn, false),
+        row(DockerWithBridge, Front, Front, false),
+        row(DockerWithBridge, SecondNetwork, SecondNetwork, false),
+        row(DockerWithBridge, GatewayContainer, GatewayContainer, false),
+        row(DockerWithBridge, Vpn, Vpn, false),
+        row(AttachedFirst, Front, Front, true),
+        row(AttachedFirst, SecondNetwork, Front, true),
+        row(AttachedFirst, GatewayContainer, GatewayContainer, false),
+        row(AttachedFirst, Vpn, Vpn, false),
+        row(AttachedLater, SecondNetwork, Front, true),
+        row(AttachedLater, GatewayContainer, GatewayContainer, false),
+        row(AttachedLater, Vpn, Vpn, false),
     ]
 };
 
@@ -230,12 +229,7 @@ impl Server<'_> {
         let to_neighbour = route(&format!("{}99", self.second_network[family]), "ipproto udp sport 40000");
         assert!(!to_neighbour.contains("via"), "{to_neighbour}: {row:?}");
 
-        if row.answers_outside {
-            wait_answers(outside, published, &format!("a client outside: {row:?}"));
-        } else {
-            let reply = route(OUTSIDE[family], from_port);
-            assert!(reply.contains(&self.next_hop(row.default_route, family)), "{reply}: {row:?}");
-        }
+        wait_answers(outside, published, &format!("a client outside: {row:?}"));
 
         if row.learns_path_mtu {
             // Each row has another client, because the kernel remembers a path MTU.

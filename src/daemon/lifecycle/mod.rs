@@ -286,6 +286,10 @@ async fn finish_restore(control: &Arc<Control>, resumed: Vec<ResumedTap>) -> Res
     let control = control.clone();
     blocking(move || {
         control.restore_sandboxes(&resumed);
+        // In the background: with many containers, the visits would delay the API.
+        let visiting = control.clone();
+        control.runtime.spawn_blocking(move || visiting.sandboxes.delete_unneeded_reply_rules());
+
         // Last, so that the probe does not lengthen a restart's outage.
         if control.options.big_tcp == OffloadMode::Auto {
             control.dataplane.allow_big_tcp(big_tcp::probe());

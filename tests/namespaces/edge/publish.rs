@@ -154,6 +154,32 @@ fn a_port_answers_on_a_network_without_the_default_route() {
 }
 
 #[test]
+fn without_published_ports_no_address_goes_around_a_gateway_container() {
+    need!(root());
+    let mut lab = EgressLab::<1>::new();
+    lab.network("");
+    lab.hosts[0].ok("network create vpn --subnet 10.2.0.0/24");
+    let container = lab.container(0, "");
+    if container.try_run("ip -4 rule").out.is_empty() {
+        return support::skip("the kernel has no policy routing");
+    }
+    let uses_gateway = || container.ip("route get 203.0.113.9 from 10.2.0.9").contains("via 10.2.0.200");
+
+    lab.hosts[0].ok(&format!("attach vpn --netns {} --name second --ip 10.2.0.9", container.name()));
+    container.ip("route replace default via 10.2.0.200");
+    assert!(uses_gateway());
+
+    // What 0.10 has left in a running container.
+    lab.hosts[0].terminate();
+    container.ip("route add default via 10.2.0.1 table 4789003");
+    container.ip("rule add priority 32700 from 10.2.0.9 lookup main suppress_prefixlength 0");
+    container.ip("rule add priority 32701 from 10.2.0.9 lookup 4789003");
+    assert!(!uses_gateway());
+    lab.hosts[0].restart();
+    wait_until("the rules are gone", uses_gateway);
+}
+
+#[test]
 fn a_server_that_misses_one_family_of_its_published_port_is_a_problem() {
     need!(root());
     const CODE: &str = "server_single_stack";

@@ -95,6 +95,10 @@ struct KnownSandbox {
 }
 
 impl SandboxNeeds {
+    fn has_reply_ports(&self) -> bool {
+        self.endpoints.iter().any(|endpoint| !endpoint.reply_ports.is_empty())
+    }
+
     fn is_empty(&self) -> bool {
         self.limits.is_none()
             && self.endpoints.iter().all(|needs| needs.routes.is_empty() && needs.reply_ports.is_empty())
@@ -136,6 +140,25 @@ impl SandboxVisitor {
         self.visit_due(&mut locked(&self.known));
     }
 
+    /// Visits the sandboxes without published ports once, to delete their rules for replies. 0.10 adds those to each
+    /// later interface that it configures, where they lead around a VPN. Blocks.
+    pub(in crate::daemon) fn delete_unneeded_reply_rules(&self) {
+        let open = self.open_targets();
+        for (id, needs) in self.needs().into_iter().filter(|(_, needs)| !needs.has_reply_ports()) {
+            let mut sandbox = KnownSandbox { needs, has_published: true, ..KnownSandbox::default() };
+            self.visit(&mut sandbox, &open);
+
+            // The job repeats a visit that has failed, and reports why.
+            if !sandbox.is_complete {
+                locked(&self.known).insert(id, sandbox);
+            }
+        }
+    }
+
+    fn open_targets(&self) -> OpenTargets {
+        OpenTargets::of(self.shared.plan.load_full(), self.shared.lock().reachable_families.clone())
+    }
+
     /// Whether [`SandboxVisitor::refresh`] may have anything to do. Does not wait for a visit.
     pub(in crate::daemon) fn has_work(&self) -> bool {
         let has_no_known = self.known.try_lock().is_ok_and(|known| known.is_empty());
@@ -174,11 +197,11 @@ impl SandboxVisitor {
         all.retain(|id, needs| !needs.is_empty() || known.contains_key(id));
         known.retain(|id, _| all.contains_key(id));
 
-        let open = OpenTargets::of(self.shared.plan.load_full(), self.shared.lock().reachable_families.clone());
+        let open = self.open_targets();
         for (id, needs) in all {
             let sandbox = known.entry(id).or_default();
             if sandbox.needs != needs {
-                sandbox.has_published |= needs.endpoints.iter().any(|endpoint| !endpoint.reply_ports.is_empty());
+                sandbox.has_published |= needs.has_reply_ports();
                 sandbox.needs = needs;
                 sandbox.early_visits = EARLY_VISITS;
                 sandbox.is_complete = false;
@@ -312,13 +335,8 @@ fn set_routes(
 
 /// What decides the rules for the replies of one among `all` endpoints of a sandbox.
 fn reply_needs<'a>(visited: &'a VisitedEndpoint<'_>, all: &[VisitedEndpoint<'_>]) -> ReplyNeeds<'a> {
-    let mut needs = ReplyNeeds {
-        addresses: &visited.addresses,
-        ports: &visited.needs.reply_ports,
-        // Other interfaces than Docker's got their rules for any port when they were attached.
-        follows_default_route: visited.attachment.engine,
-        ..ReplyNeeds::default()
-    };
+    let mut needs =
+        ReplyNeeds { addresses: &visited.addresses, ports: &visited.needs.reply_ports, ..ReplyNeeds::default() };
     for other in all.iter().filter(|other| other.endpoint.id != visited.endpoint.id) {
         needs.other_subnets.extend(&other.subnets);
         needs.other_gateways.extend(other.addresses.iter().map(|(_, gateway)| *gateway));

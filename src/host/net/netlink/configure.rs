@@ -33,9 +33,7 @@ impl Netlink {
             self.add_address(&link, *address)?;
         }
         for gateway in &setup.gateways {
-            if !self.add_default_route(&link, *gateway, priority)? {
-                self.route_replies(&link, *gateway, &setup.addresses);
-            }
+            self.add_default_route(&link, *gateway, priority)?;
         }
         Ok(())
     }
@@ -56,21 +54,9 @@ impl Netlink {
             }
         }
 
-        let routes = self.all_routes()?;
+        let Some(priority) = default_route else { return Ok(()) };
         for gateway in gateways {
-            let everything = IpNet::new_assert(*gateway, 0).trunc();
-            if routes.iter().any(|route| route.destination == everything && route.index == Some(link.index)) {
-                continue;
-            }
-            let is_first = match default_route {
-                Some(priority) => self.add_default_route(link, *gateway, priority)?,
-                None => false,
-            };
-
-            // Another interface has the default route, but replies from these addresses must still leave by this one.
-            if !is_first {
-                self.route_replies(link, *gateway, addresses);
-            }
+            self.add_default_route(link, *gateway, priority)?;
         }
         Ok(())
     }

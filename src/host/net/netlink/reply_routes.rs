@@ -13,9 +13,8 @@
 //! is enough. Beside a foreign interface, or in place of the second kind, it is for all clients, and comes before the
 //! rules of a VPN.
 //!
-//! The second kind is added with an interface that vxmesh configures. Docker configures its own, and moves the default
-//! route between them, so there these rules follow that route. They go when a VPN or a gateway container takes over,
-//! which they would bypass.
+//! The second kind follows the default route, which engines and containers move. It goes when a VPN or a gateway
+//! container takes over, which it would bypass. That takes a moment, so only an address with published ports gets it.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -57,8 +56,6 @@ pub(crate) struct ReplyNeeds<'a> {
     pub(crate) other_subnets: Vec<IpNet>,
     /// The gateways of those interfaces.
     pub(crate) other_gateways: Vec<IpAddr>,
-    /// Whether the rules for any port follow the default route, as they do under Docker.
-    pub(crate) follows_default_route: bool,
 }
 
 /// The default route that the kernel uses.
@@ -70,14 +67,12 @@ struct DefaultRoute {
 }
 
 impl Netlink {
-    /// Keeps an interface's rules for published ports and, if they follow the default route, those for any port.
+    /// Keeps an interface's rules for published ports, and those for any port.
     pub(crate) fn sync_reply_rules(&self, link: &KernelLink, needs: &ReplyNeeds<'_>) -> Result<(), Error> {
         // One family may have lost its address, and the other must still get its rules.
         let mut result = Ok(());
         for (address, gateway) in needs.addresses {
-            if needs.follows_default_route {
-                result = result.and(self.follow_default_route(link, *address, *gateway, needs));
-            }
+            result = result.and(self.follow_default_route(link, *address, *gateway, needs));
             result = result.and(self.route_port_replies(link, *address, *gateway, needs));
         }
         result
@@ -108,7 +103,7 @@ impl Netlink {
             && !rules.iter().any(is_foreign_rule)
             && self.current_default_route(from)?.is_some_and(leads_to_other_network)
         {
-            return self.add_source_rules(link, gateway, &[address]);
+            return self.add_source_rules(link, gateway, from);
         }
         rules.into_iter().filter(|rule| is_any_port_rule(rule, from)).try_for_each(|rule| self.delete_listed_rule(rule))
     }
@@ -175,7 +170,7 @@ impl Netlink {
         needs: &ReplyNeeds<'_>,
         rules: &[RuleMessage],
     ) -> Result<bool, Error> {
-        let may_have_gateway_container = needs.follows_default_route && !needs.other_subnets.is_empty();
+        let may_have_gateway_container = !needs.other_subnets.is_empty();
         let has_cause = may_have_gateway_container || rules.iter().any(is_foreign_rule);
         if !has_cause || rules.iter().any(|rule| is_any_port_rule(rule, from)) {
             return Ok(false);
@@ -252,21 +247,9 @@ impl Netlink {
         ignoring(libc::EEXIST, self.wait(request.execute())).map_err(refused("cannot add a routing rule"))
     }
 
-    /// As [`Netlink::add_source_rules`]. A kernel without policy routing refuses, and the container does without.
-    pub(super) fn route_replies(&self, link: &KernelLink, gateway: IpAddr, addresses: &[IpNet]) {
-        if let Err(why) = self.add_source_rules(link, gateway, addresses) {
-            let name = &link.name;
-            tracing::info!(
-                "replies from published ports cannot be routed through {name}, which has no default route: {why}"
-            );
-        }
-    }
-
-    /// Routes packets from those of the addresses that have the gateway's family through the gateway, instead of the
-    /// default route.
-    fn add_source_rules(&self, link: &KernelLink, gateway: IpAddr, addresses: &[IpNet]) -> Result<(), Error> {
-        let own = addresses.iter().map(IpNet::addr).filter(|ip| ip.is_ipv6() == gateway.is_ipv6());
-        own.flat_map(|ip| any_port_rules(link, ip)).try_for_each(|rule| self.add_rule(rule))?;
+    /// Routes packets from an address through its gateway, instead of the default route.
+    fn add_source_rules(&self, link: &KernelLink, gateway: IpAddr, from: IpAddr) -> Result<(), Error> {
+        any_port_rules(link, from).into_iter().try_for_each(|rule| self.add_rule(rule))?;
         self.add_reply_route(link, default_route(link, gateway, REPLY_TABLE_BASE + link.index))
     }
 
@@ -472,7 +455,7 @@ mod tests {
         // Without ports and without listed rules, nothing is changed in this machine's namespace.
         let needs = ReplyNeeds { addresses: &[(V4.into(), V4)], ..ReplyNeeds::default() };
         let sync = |errno| {
-            let (netlink, _kernel) = with_dumps(vec![end_of_dump(errno)]);
+            let (netlink, _kernel) = with_dumps(vec![end_of_dump(errno), end_of_dump(errno)]);
             netlink.sync_reply_rules(&link(LinkMessage::default()), &needs).map_err(|e| e.to_string())
         };
 

@@ -144,19 +144,24 @@ impl Netlink {
         Ok(())
     }
 
-    /// Adds a default route, and returns whether there was none. A sandbox on several networks keeps the one of the
-    /// first network.
+    /// Adds a default route, unless the interface has one. A sandbox on several networks keeps the one of the first
+    /// network.
     pub(crate) fn add_default_route(
         &self,
         link: &KernelLink,
         gateway: IpAddr,
         priority: DefaultRoutePriority,
-    ) -> Result<bool, Error> {
+    ) -> Result<(), Error> {
         let everything = IpNet::new_assert(gateway, 0).trunc();
-        let is_first = self.routes()?.iter().all(|route| route.destination != everything);
+        let mut present = self.routes()?;
+        present.retain(|route| route.destination == everything);
+        if present.iter().any(|route| route.index == Some(link.index)) {
+            return Ok(());
+        }
+
         let mut route = default_route(link, gateway, RouteHeader::RT_TABLE_MAIN.into());
         match priority {
-            DefaultRoutePriority::Sole if !is_first => return Ok(false),
+            DefaultRoutePriority::Sole if !present.is_empty() => return Ok(()),
             DefaultRoutePriority::Sole => {}
             DefaultRoutePriority::Fallback => route.attributes.push(RouteAttribute::Priority(FALLBACK_ROUTE_METRIC)),
         }
@@ -164,7 +169,7 @@ impl Netlink {
             Err(e) if errno(&e) != Some(libc::EEXIST) => {
                 Err(refused(format!("cannot set the default route of {} to {gateway}", link.name))(e))
             }
-            added => Ok(added.is_ok() && is_first),
+            _ => Ok(()),
         }
     }
 
