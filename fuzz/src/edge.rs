@@ -67,6 +67,7 @@ pub(crate) fn exit() -> Egress {
         node_ids: vec![[1; 32], [2; 32]],
         udp_sources: Arc::default(),
         other_family: Arc::default(),
+        lan: Default::default(),
     }
 }
 

@@ -6,14 +6,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Target, is_public};
+use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Target};
 use vxmesh_datapath::core::stats::drops::DropReason;
 use vxmesh_datapath::wire::frame::protocol::{ICMP, UDP};
 use vxmesh_datapath::wire::http_proxy::Authority;
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::endpoint::CommandEndpoint;
-use super::hosts_file::{HostsFile, is_own_address};
+use super::host_network::{is_internet, is_own_address};
+use super::hosts_file::HostsFile;
 use super::proxy::{OuterProxy, ProxyReport, ProxyVerdict};
 use super::relay::LOCALHOST;
 use super::short_names;
@@ -311,7 +312,7 @@ fn targets_for(call: Call) -> Vec<Target> {
     let peer = match (peer_named(call.host), call.address) {
         _ if call.is_own_host && call.ports.range.is_some() => Peer::Name(HOST_WORD.to_owned()),
         _ if call.is_own_host => Peer::Host,
-        (Some(domain @ Peer::Domain(_)), Some(address)) if !is_public(address) => {
+        (Some(domain @ Peer::Domain(_)), Some(address)) if !is_internet(address) => {
             Peer::DomainIn(domain.into(), address.into())
         }
         (Some(peer), _) => peer,

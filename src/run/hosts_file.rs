@@ -4,10 +4,10 @@ use std::io;
 use std::net::IpAddr;
 use std::str::SplitWhitespace;
 
+use super::host_network::is_own_address;
 use super::relay::LOCALHOST;
 use crate::api;
 use crate::host::helper::protocol::SystemFile;
-use crate::host::net::underlay::source_towards;
 use crate::host::privsep::system_files;
 
 /// The command's /etc/hosts within the state's directory, if it differs from the host's.
@@ -125,9 +125,4 @@ pub(super) fn first_label(name: &str) -> &str {
 /// In lower case.
 pub(super) fn own_host_name() -> String {
     nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_ascii_lowercase()
-}
-
-/// Whether an interface of the host has the address. Sends nothing.
-pub(super) fn is_own_address(address: IpAddr) -> bool {
-    !address.is_loopback() && source_towards((address, 9).into()) == Some(address)
 }

@@ -22,6 +22,7 @@
 //! | `target_list`, `allow_file` | reads lists of targets; reads and writes the file of `--allow-file` |
 //! | `network` | sets up all of the following |
 //! | `rules`, `hosts_file`, `short_names` | localhost, the names of /etc/hosts, and those without a dot in rules |
+//! | `host_network` | whether an address is the host's, or on the internet |
 //! | `host_ports`, `proxy`, `relay` | `--host-port` and `--publish`; the HTTP proxy; their connections |
 //! | `drain`, `relayed_connection` | waits for the command's last bytes; what a relay holds of them |
 //! | `follower`, `endpoint`, `localhost_watch` | collects refusals: from the daemon, and at the command's localhost |
@@ -41,6 +42,7 @@ mod endpoint;
 mod follower;
 mod hidden_directories;
 mod hidden_sockets;
+mod host_network;
 mod host_ports;
 mod hosts_file;
 mod init;

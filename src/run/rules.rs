@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use vxmesh_datapath::core::policy::{Peer, Rule, Target, is_public};
+use vxmesh_datapath::core::policy::{Peer, Rule, Target};
 
-use super::hosts_file::{HostsEntry, HostsFile, is_own_address};
+use super::host_network::{is_internet, is_own_address};
+use super::hosts_file::{HostsEntry, HostsFile};
 use super::relay::LOCALHOST;
 use super::target_list::{covers_domain, tcp_ports};
 use crate::api::{Action, RuleSpec};
@@ -101,7 +102,7 @@ fn peer_for_entry(rule: &Rule, HostsEntry { name, address }: &HostsEntry) -> Opt
         Some(Peer::Host)
     } else if is_short {
         Some(Peer::Prefix((*address).into()))
-    } else if is_public(*address) {
+    } else if is_internet(*address) {
         None
     } else {
         // A domain opens no private address, since its owner could point it at the LAN. This file is the user's.

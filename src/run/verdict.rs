@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use vxmesh_controlplane::dns::CLUSTER_DOMAIN;
 use vxmesh_controlplane::dns::stub::StubConfig;
-use vxmesh_datapath::core::policy::{Peer, Ports, Target, is_public};
+use vxmesh_datapath::core::policy::{Peer, Ports, Target};
 
+use super::host_network::is_internet;
 use super::hosts_file::{HostsFile, own_host_name};
 use super::target_list::{covers_name, covers_ports, exact_name, is_own_host};
 use crate::api::DnsQuery;
@@ -96,8 +97,8 @@ impl RefusalJudge {
         with_port.any(|target| match &target.peer {
             _ if is_own_host(target) => call.is_own_host,
             Peer::Any => true,
-            Peer::Internet => call.address.is_some_and(is_public),
-            Peer::Private => call.address.is_some_and(|address| !is_public(address)),
+            Peer::Internet => call.address.is_some_and(is_internet),
+            Peer::Private => call.address.is_some_and(|address| !is_internet(address)),
             Peer::Prefix(net) => call.address.is_some_and(|address| net.contains(&address)),
             Peer::DomainIn(_, net) if call.address.is_some_and(|address| !net.contains(&address)) => false,
             _ => self.has_server(target, call.host),

@@ -4,10 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use vxmesh_datapath::core::balance::BackendHealth;
-use vxmesh_datapath::core::plan::{EgressDenyList, appears_as_gateway};
+use vxmesh_datapath::core::plan::{EgressDenyList, hides_client};
 use vxmesh_datapath::core::policy::{
-    Attempt, Direction, EndpointPolicy, Labels, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, Rule, RuleId, RuleSet,
-    Subject,
+    Attempt, Direction, EndpointPolicy, Labels, LanSubnets, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, Rule,
+    RuleId, RuleSet, Subject,
 };
 use vxmesh_datapath::wire::mac::Mac;
 
@@ -236,7 +236,7 @@ impl Tables {
             None if client.is_loopback() => endpoint.addresses.first(),
             of_same_family => of_same_family,
         };
-        let pool = server.filter(|ip| appears_as_gateway(client, **ip)).and_then(|ip| network.pool_of(*ip));
+        let pool = server.filter(|ip| hides_client(client, **ip)).and_then(|ip| network.pool_of(*ip));
         let seen = Attempt { peer: pool.map_or(client, |pool| pool.gateway), ..*attempt };
         policy.judge_stranger(&seen, &RecordedNeighborhood { tables: self, network, endpoint })
     }
@@ -252,6 +252,12 @@ impl Tables {
     /// This host's addresses, once one of its containers has egress.
     pub fn own_addresses(&self) -> &[IpAddr] {
         self.egress.as_ref().map_or(&[], |egress| &egress.rules.own)
+    }
+
+    /// This host's LANs, once one of its containers has egress.
+    pub fn lan(&self) -> &LanSubnets {
+        static UNKNOWN: LanSubnets = LanSubnets(Vec::new());
+        self.egress.as_ref().map_or(&UNKNOWN, |egress| &egress.lan)
     }
 
     /// What this host keeps closed to its containers. Until the first of them has egress, only a part is known.
@@ -332,6 +338,10 @@ impl Neighborhood for RecordedNeighborhood<'_> {
             None if is_here || tables.egress.as_ref().is_some_and(|e| e.hosts.contains(&ip)) => PeerPlace::Host,
             None => PeerPlace::Outside,
         }
+    }
+
+    fn is_internet(&self, ip: IpAddr) -> bool {
+        self.tables.lan().is_internet(ip)
     }
 
     fn visit_tags(&self, ip: IpAddr, mac: Option<Mac>, mut visit: impl FnMut(PeerTag)) {

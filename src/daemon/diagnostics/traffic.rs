@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
 
+use super::stand_ins::name_real_clients;
 use crate::api;
 use crate::api::conditions::FlowConditions;
 use crate::daemon::Control;
@@ -94,7 +95,13 @@ impl Control {
         // A connection that an ingress rule has refused is reported by the hosts of both ends: make one line of the
         // two.
         join_refused_flows(&mut flows);
-        Ok(api::FlowList { flows, coverage })
+
+        let control = self.clone();
+        blocking(move || {
+            name_real_clients(&control.shared.dataplane, &mut flows);
+            Ok(api::FlowList { flows, coverage })
+        })
+        .await
     }
 
     /// Lists the containers' DNS queries that match `query`, gathered from all hosts. A client that polls sends a

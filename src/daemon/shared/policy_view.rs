@@ -25,7 +25,7 @@ pub(in crate::daemon) fn rule_by_id(tables: &Tables, id: RuleId) -> Option<api::
 
 /// Says of a published port that rules have closed it to a family that its containers lack, and why.
 pub(in crate::daemon) fn closed_to(family: IpFamily) -> String {
-    format!("closed to {family} clients, because ingress rules would see them all as the gateway")
+    format!("closed to {family} clients, because ingress rules cannot see their addresses")
 }
 
 /// Explains an attempt that no rule allows although one has its name: such a rule does not cover the address to which

@@ -17,6 +17,7 @@
 //! | [`hidden`] | which hosts are behind NAT, and what their links add to a datagram |
 //! | [`pmtu`] | path MTU discovery |
 //! | [`probe`] | what a TAP has seen of the connections of `vxmesh explain` |
+//! | [`stand_in`] | what a container sees of clients whose address family it lacks |
 //! | [`shard`] | which worker carries whose frames |
 //! | [`uplink`] | which frame leaves next while the line to another host is full |
 //!
@@ -44,6 +45,7 @@ pub mod probe;
 pub mod release;
 pub mod seal;
 pub mod shard;
+pub mod stand_in;
 pub mod stats;
 pub mod switch;
 pub mod tap_kind;

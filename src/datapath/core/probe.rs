@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use super::connections::TapDirection;
+use super::stand_in::is_stand_in;
 use super::stats::drops::DropReason;
 use crate::wire::frame::tcp::{ACK, FLAGS, RST, SYN};
 use crate::wire::frame::{Net, View, protocol};
@@ -69,7 +70,7 @@ pub struct ProbeFilter {
     /// The IP protocol number.
     pub protocol: u8,
     pub clients: Vec<SocketAddr>,
-    /// Addresses that NAT may put in a client's place: an IPv6 client of an IPv4 network appears as the gateway.
+    /// Addresses that NAT may put in a client's place, besides the stand-ins.
     pub gateways: Vec<IpAddr>,
     /// `Sent` at the client's TAP, `Received` at a server's.
     pub requests: TapDirection,
@@ -123,7 +124,7 @@ impl ProbeFilter {
         }
 
         let exact = self.clients.iter().position(|client| client.port() == port && client.ip() == ip);
-        if exact.is_some() || !self.gateways.contains(&ip) {
+        if exact.is_some() || !(self.gateways.contains(&ip) || is_stand_in(ip)) {
             return exact;
         }
         self.clients.iter().position(|client| client.port() == port)

@@ -28,6 +28,7 @@ use crate::core::edge::message::EdgeQuotaReached;
 use crate::core::limits::bandwidth::Bandwidth;
 use crate::core::plan::PortId;
 use crate::core::seal;
+use crate::core::stand_in::StandInUse;
 use crate::core::stats::traffic::TrafficTotals;
 use crate::core::switch::RefusedPacket;
 use crate::wire::vxlan::Vni;
@@ -110,6 +111,8 @@ pub(super) enum ShardCommand {
     ResetFlows(Vni, Vec<IpAddr>),
     /// List the clients that have lately connected to a server's own address.
     DirectClients(channel::Sender<Vec<DirectClient>>),
+    /// List the latest clients that have got a stand-in.
+    StandInUses(channel::Sender<Vec<StandInUse>>),
     /// List the accepted TCP connections in one of a container's tables.
     Accepted(PortId, usize, channel::Sender<AcceptedConnections>),
     /// Begin to reset them. Report whether any of the container's resets is still under way.

@@ -346,6 +346,7 @@ impl Shard {
             ShardCommand::Flows(vni, backends, reply) => answer(&reply, forwarder.switch.flows(vni, &backends)),
             ShardCommand::ResetFlows(vni, backends) => forwarder.switch.reset_flows(vni, &backends),
             ShardCommand::DirectClients(reply) => answer(&reply, forwarder.switch.direct_clients(now)),
+            ShardCommand::StandInUses(reply) => answer(&reply, forwarder.switch.stand_in_uses()),
             ShardCommand::SaveFlows(limit, reply) => {
                 answer(&reply, forwarder.switch.checkpoint_flows(limit, now));
             }

@@ -6,6 +6,7 @@
 
 mod configure;
 mod host_port;
+mod lan;
 mod reply_routes;
 mod route_watch;
 mod routes;

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::bail;
 use data_encoding::BASE64;
-use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Target, is_public};
+use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Target};
 use vxmesh_datapath::wire::http_proxy::Authority;
 
 use crate::api::Action;
-use crate::run::hosts_file::is_own_address;
+use crate::run::host_network::{is_internet, is_own_address};
 use crate::run::rules::CommandRules;
 use crate::run::target_list::{covers_domain, tcp_ports};
 
@@ -161,8 +161,8 @@ impl OuterProxy {
             Peer::Prefix(net) if net.addr().is_loopback() => self.is_on_host(),
             Peer::Prefix(net) => outside.any(|ip| net.contains(&ip)),
             Peer::Any => outside.next().is_some(),
-            Peer::Internet => outside.any(is_public),
-            Peer::Private => outside.any(|ip| !is_public(ip)),
+            Peer::Internet => outside.any(is_internet),
+            Peer::Private => outside.any(|ip| !is_internet(ip)),
             Peer::Host => self.is_on_host(),
             Peer::Name(name) => *name == self.server.host || (name == HOST_WORD && self.is_on_host()),
             Peer::Network(_) | Peer::Label(..) => false,

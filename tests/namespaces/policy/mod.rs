@@ -4,6 +4,7 @@ mod basics;
 mod between;
 mod lab;
 mod long;
+mod neighbours;
 mod opened;
 mod outside_clients;
 mod resolver;

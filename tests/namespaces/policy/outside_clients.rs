@@ -291,13 +291,8 @@ fn status_explain_and_check_say_what_becomes_of_the_other_family() {
     let _mirrors = containers.each_ref().map(AddressMirror::start);
     let has_note = |part: &str| lab.hosts.iter().all(|host| notes(host).contains(part));
 
-    wait_until("a note names the only service with clients on the internet", || {
-        has_note("IPv6 clients of service web all appear as the network's gateway") && has_note("0.0.0.0:PORT")
-    });
-
     host.ok("policy deny --ingress network:red internet");
     wait_until("a note names the closed family", || has_note("ports of service web are closed to IPv6 clients"));
-    assert!(!notes(host).contains("all appear"), "{}", notes(host));
     assert!(host.problems().is_empty(), "{:?}", host.problems());
 
     let explained = host.ok("explain --from-outside :8080 --format json");

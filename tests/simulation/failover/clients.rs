@@ -118,6 +118,7 @@ impl SimulatedDataplane {
             node_ids,
             udp_sources: Arc::default(),
             other_family: Arc::new(tables.other_family_limits()),
+            lan: Default::default(),
         };
         tables.set_exit(Some(Arc::new(egress)));
 

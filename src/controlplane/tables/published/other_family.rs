@@ -1,11 +1,12 @@
 //! Closes published ports to an address family that their containers lack, where ingress rules ask for that.
 //!
-//! A client of that family appears as the gateway, so it would get past the rules. The port does not listen for it at
-//! all: a client falls back to its other family after a refusal, but not after a connection that is accepted and then
-//! reset.
+//! A client of that family appears as the gateway or as a stand-in, so it would get past the rules. The port does not
+//! listen for it at all: a client falls back to its other family after a refusal, but not after a connection that is
+//! accepted and then reset.
 
 use std::net::{IpAddr, SocketAddr};
 
+use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::plan::{IngressTarget, OtherFamilyLimits};
 use vxmesh_datapath::core::policy::{Direction, EndpointPolicy, OtherFamilyClients, is_public};
 
@@ -31,11 +32,13 @@ impl Tables {
             let Some(network) = self.ingress_network_of(owner) else { continue };
             for destination in self.ruled_destinations(owner, network) {
                 for port in destination.ports(owner) {
+                    let to = SocketAddr::new(destination.ip, port.target);
+                    let target = IngressTarget { vni: network.vni, to, udp: port.protocol == Protocol::Udp };
                     let clients = destination.clients(owner, port);
                     if clients != OtherFamilyClients::All {
-                        let to = SocketAddr::new(destination.ip, port.target);
-                        limits
-                            .add(IngressTarget { vni: network.vni, to, udp: port.protocol == Protocol::Udp }, clients);
+                        limits.add(target, clients);
+                    } else if !destination.admits_stand_ins(owner, port) {
+                        limits.keep_gateway(target);
                     }
                 }
             }
@@ -158,6 +161,12 @@ impl RuledDestination {
     fn ports<'a>(&self, owner: PortPublisher<'a>) -> impl Iterator<Item = &'a Published> + use<'a> {
         let mode = self.mode;
         owner.published().iter().filter(move |port| port.mode == mode && port.protocol.opens_on_hosts())
+    }
+
+    fn admits_stand_ins(&self, owner: PortPublisher<'_>, port: &Published) -> bool {
+        let (family, protocol) = (IpFamily::of(self.ip), port.protocol.number());
+        container_ports(owner, port)
+            .all(|number| self.policies.iter().all(|policy| policy.admits_stand_ins(family, protocol, number)))
     }
 
     /// The clients of the other family that `port` forwards here.

@@ -71,7 +71,7 @@ pub enum PortClosedReason {
     #[error("the port forwards to the container on network {0}")]
     OtherNetwork(String),
     /// Rules close this address family, and the port has no socket in the other.
-    #[error("its containers have no {0}, so their ingress rules would see all {0} clients as the gateway")]
+    #[error("its containers have no {0}, so their ingress rules cannot see the addresses of {0} clients")]
     OtherFamily(IpFamily),
 }
 

@@ -42,7 +42,7 @@ fn shop(bind: &str, addresses: &[&str], rule: &str) -> Tables {
 #[test]
 fn a_port_listens_only_where_the_rules_can_hold() {
     let (ipv4, ipv6, both) = (&["10.1.0.9"][..], &["fd00::9"][..], &["10.1.0.9", "fd00::9"][..]);
-    let closed = "its containers have no IPv6, so their ingress rules would see all IPv6 clients as the gateway";
+    let closed = "its containers have no IPv6, so their ingress rules cannot see the addresses of IPv6 clients";
     for (bind, addresses, rule, expected) in [
         ("", ipv4, "deny ingress internet", "0.0.0.0 ::1"),
         ("", ipv6, "deny ingress internet", "127.0.0.1 ::"),

@@ -8,6 +8,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::forward;
 use vxmesh_controlplane::tables::{InterfaceAddress, Protocol, PublishedPortState};
 use vxmesh_datapath::core::plan::{Egress, EgressDenyList, IngressTarget, PortId, UdpSourcePorts};
+use vxmesh_datapath::core::policy::LanSubnets;
 use vxmesh_datapath::wire::mac::Mac;
 
 use crate::daemon::shared::state::{DaemonShared, DaemonState};
@@ -33,6 +34,14 @@ pub(super) fn setup(ifname: &str, mac: Mac, mtu: u16, addresses: [IpAddr; 2]) ->
     InterfaceSetup { ifname: ifname.to_owned(), mac, mtu, gso_max_size, addresses, gateways: Vec::new() }
 }
 
+/// Where this host is on its own networks.
+pub(super) struct HostLocation<'a> {
+    pub(super) addresses: &'a [InterfaceAddress],
+    /// The anycast addresses of its subnets, at which it answers too.
+    pub(super) anycast: &'a BTreeSet<IpAddr>,
+    pub(super) lan: &'a LanSubnets,
+}
+
 /// Enables egress and ingress in the data plane, by publishing a plan with the deny list and the targets of the
 /// published ports. `host` is the switch port of the host's TAP `vxmesh0`. `entrances` says, by the number of each
 /// listening socket of the edge, where in the overlay its clients go.
@@ -42,13 +51,12 @@ pub(super) fn open(
     entrances: BTreeMap<u32, IngressTarget>,
     udp_sources: UdpSourcePorts,
     port_states: &[PublishedPortState],
-    own_addresses: &[InterfaceAddress],
-    own_anycast: &BTreeSet<IpAddr>,
+    location: HostLocation<'_>,
 ) {
     let mut state = shared.lock();
     // Build the table for hairpin NAT: where a container's connection to a host's published port leads.
-    let bindings = state.node.tables.called(port_states, own_addresses);
-    let own = own_addresses.iter().map(|(_, ip)| ip).chain(own_anycast);
+    let bindings = state.node.tables.called(port_states, location.addresses);
+    let own = location.addresses.iter().map(|(_, ip)| ip).chain(location.anycast);
     let rules = deny_list(shared, &state, own.copied().collect());
     let replica = state.node.machine.replica();
     let nodes = replica.members().filter_map(|id| Some((id.0, replica.node(&id)?.vtep)));
@@ -65,6 +73,7 @@ pub(super) fn open(
         node_ids,
         udp_sources: Arc::new(udp_sources),
         other_family: Arc::new(state.node.tables.other_family_limits()),
+        lan: location.lan.clone(),
     };
 
     // Store the egress configuration in the tables. The workers need a new plan only if it has changed.

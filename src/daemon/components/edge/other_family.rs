@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{Id, ListenSocket, PortRange, Published, PublishedPortState, Tables, listed};
 use vxmesh_datapath::core::family::IpFamily;
-use vxmesh_datapath::core::policy::is_public;
 
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::policy_view::closed_to;
@@ -17,8 +16,6 @@ type OwnersByFamily = BTreeMap<IpFamily, BTreeSet<Id>>;
 /// The published ports of this host, sorted by what becomes of the clients of a family that their containers lack.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OtherFamilyPorts {
-    /// Clients on the internet appear as the gateway.
-    hiding_clients: OwnersByFamily,
     /// Rules have closed the family, and clients can use the other.
     half_closed: OwnersByFamily,
     /// Rules have closed the only family by which clients can reach the port here.
@@ -33,14 +30,9 @@ impl OtherFamilyPorts {
     ) -> OtherFamilyPorts {
         // A socket for all addresses has no clients on a host without an address of its family.
         let families = reachable.iter().copied().map(IpFamily::of).into_set();
-        let public_families = reachable.iter().copied().filter(|ip| is_public(*ip)).map(IpFamily::of).into_set();
         let has_clients = |socket: &ListenSocket| match socket.at.ip() {
             ip if ip.is_unspecified() => families.contains(&socket.family()),
             ip => !ip.is_loopback(),
-        };
-        let has_public_clients = |socket: &ListenSocket| match socket.at.ip() {
-            ip if ip.is_unspecified() => public_families.contains(&socket.family()),
-            ip => is_public(ip),
         };
 
         // An owner may publish one number twice, at an address of each family.
@@ -48,13 +40,8 @@ impl OtherFamilyPorts {
         let mut open_numbers = BTreeSet::new();
         let mut ports = OtherFamilyPorts::default();
         for state in port_states.clone() {
-            for (socket, target) in state.bindings.iter().flatten() {
-                if has_clients(socket) {
-                    open_numbers.insert(number(state));
-                }
-                if socket.family() != IpFamily::of(target.to.ip()) && has_public_clients(socket) {
-                    ports.hiding_clients.entry(socket.family()).or_default().insert(state.owner);
-                }
+            if state.bindings.iter().flatten().any(|(socket, _)| has_clients(socket)) {
+                open_numbers.insert(number(state));
             }
         }
 
@@ -86,15 +73,6 @@ impl OtherFamilyPorts {
                 "the published ports of {} are {}: to admit them, use a dual-stack network",
                 names_of(tables, owners),
                 closed_to(*family)
-            ));
-        }
-
-        for (family, owners) in &self.hiding_clients {
-            let any_address = if *family == IpFamily::V6 { "0.0.0.0" } else { "[::]" };
-            notes.push(format!(
-                "{family} clients of {} all appear as the network's gateway, whose private address a server may trust: \
-                 publish {any_address}:PORT, or use a dual-stack network",
-                names_of(tables, owners)
             ));
         }
         notes

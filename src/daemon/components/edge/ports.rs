@@ -11,7 +11,7 @@ use vxmesh_controlplane::tables::{
 };
 use vxmesh_datapath::core::edge::message::EdgeOrder;
 use vxmesh_datapath::core::plan::{IngressTarget, PortId, UdpSourcePorts};
-use vxmesh_datapath::core::policy::is_public;
+use vxmesh_datapath::core::policy::{LanSubnets, is_public};
 use vxmesh_datapath::workers::edge::{EdgeLink, ReportedPortRoom};
 
 use super::host_addresses::{HostAddress, HostAddressAnnouncer, is_link_local};
@@ -54,6 +54,7 @@ pub(super) struct OwnAddresses {
     local_bridges: BTreeSet<String>,
     /// The anycast addresses of its subnets, at which a host that forwards IPv6 answers too. No port is bound to them.
     pub(super) anycast: BTreeSet<IpAddr>,
+    pub(super) lan: LanSubnets,
     /// Whether `vxmesh0` is as it was made.
     pub(super) is_host_tap_intact: bool,
     /// Those since the addresses were read.
@@ -196,8 +197,9 @@ impl RunningEdge {
     ) {
         let targets = self.bindings.iter().filter_map(|(at, listener)| Some((*listener, *wanted.get(at)?)));
         let udp_sources = self.udp_sources(shared, port_states, wanted, first_new_listener);
-        let OwnAddresses { all, anycast, .. } = own_addresses;
-        egress::open(shared, tap_port, targets.into_map(), udp_sources, port_states, all, anycast);
+        let OwnAddresses { all, anycast, lan, .. } = own_addresses;
+        let location = egress::HostLocation { addresses: all, anycast, lan };
+        egress::open(shared, tap_port, targets.into_map(), udp_sources, port_states, location);
 
         // The data plane is connected to a new edge process only now that it knows the ports.
         if let Some(link) = self.link.take() {
@@ -391,8 +393,9 @@ pub(super) fn own_addresses(shared: &DaemonShared) -> Result<OwnAddresses, Error
         let local_bridges = local_bridges(&links);
         let links = links.into_iter().map(|link| (link.index, link)).into_map();
         let anycast = BTreeSet::new();
+        let lan = netlink.lan_subnets(&addresses);
         let mut own =
-            OwnAddresses { all: Vec::new(), up: Vec::new(), local_bridges, anycast, is_host_tap_intact, changes };
+            OwnAddresses { all: Vec::new(), up: Vec::new(), local_bridges, anycast, lan, is_host_tap_intact, changes };
         for address in addresses {
             let ip = address.net.addr();
             let link = links.get(&address.index);

@@ -18,6 +18,7 @@ use vxmesh_controlplane::tables::{
 };
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::connections::LocalEndpointKey;
+use vxmesh_datapath::core::policy::LanSubnets;
 use vxmesh_datapath::wire::vxlan::Vni;
 
 use super::named::{NamedParty, bare};
@@ -63,6 +64,7 @@ pub(super) struct NameSnapshot {
     services: HashMap<Id, String>,
     labels: EndpointLabels,
     subnets: Vec<(IpNet, Vni)>,
+    lan: LanSubnets,
     /// This host's containers, the oldest first.
     local: Vec<Arc<NamedParty>>,
 }
@@ -77,6 +79,7 @@ impl NameSnapshot {
             own_namespace: Some(namespace),
             labels: node.tables.endpoint_labels().clone(),
             services,
+            lan: node.tables.lan().clone(),
             ..NameSnapshot::default()
         };
 
@@ -247,6 +250,10 @@ pub(in crate::daemon) struct NameDirectory {
 }
 
 impl NameDirectory {
+    pub(super) fn lan(&self) -> &LanSubnets {
+        &self.current.lan
+    }
+
     /// Makes `next` the current snapshot, and keeps the parties that it lacks for [`NAME_RETENTION`].
     pub(super) fn apply_snapshot(&mut self, mut next: NameSnapshot, now: Now) {
         for (key, named) in self.current.departed(&next) {

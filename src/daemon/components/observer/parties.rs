@@ -8,7 +8,6 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::connections::{
     ConnectionOutcome, ConnectionSnapshot, ConnectionStage, DenialCause, LinkTraffic, NEIGHBOR_PROTOCOL, TrafficLink,
 };
-use vxmesh_datapath::core::policy::is_public;
 use vxmesh_datapath::core::stats::drops::DropReason;
 use vxmesh_datapath::wire::frame::protocol;
 use vxmesh_datapath::wire::protocol::Protocol;
@@ -51,7 +50,8 @@ impl PeerNaming<'_> {
         let peer = link.peer.map_or(RemoteParty::Many(OTHERS), |ip| self.remote_party(link, ip, began, last));
         let backend = link.backend.map(|ip| self.remote_party(link, ip, began, last));
         let refusal = link.denial.map(|denial| self.directory.rules.of(denial));
-        FlowParties { own: self.own.clone(), peer, backend, outgoing: link.outgoing, refusal }
+        let is_private = link.peer.is_some_and(|ip| !self.directory.lan().is_internet(ip));
+        FlowParties { own: self.own.clone(), peer, backend, outgoing: link.outgoing, is_private, refusal }
     }
 
     /// Names the peer or the backend of a link: by the cluster's tables, else by a domain, else by its address.
@@ -107,6 +107,8 @@ pub(super) struct FlowParties {
     peer: RemoteParty,
     backend: Option<RemoteParty>,
     outgoing: bool,
+    /// Whether the peer's address is `private` to rules.
+    is_private: bool,
     refusal: Option<Arc<api::RefusingRule>>,
 }
 
@@ -207,7 +209,7 @@ impl FlowParties {
             // the name has a private address.
             RemoteParty::Domain(name) if link.protocol == DNS_PROTOCOL => CallTarget::Domain(name.to_string()),
             // A rule by name alone opens no private address, so such an address is part of the target.
-            RemoteParty::Domain(name) => match link.peer.filter(|ip| !is_public(*ip)) {
+            RemoteParty::Domain(name) => match link.peer.filter(|_| self.is_private) {
                 Some(ip) => CallTarget::PrivateDomain(name.to_string(), ip),
                 None => CallTarget::Domain(name.to_string()),
             },
@@ -292,7 +294,10 @@ impl NamedFlow {
 
         let peer = RemoteParty::Domain(query.answer.name.as_str().into());
         let refusal = query.refusal.clone();
-        Some(NamedFlow { connection, parties: FlowParties { own, peer, backend: None, outgoing: true, refusal } })
+        Some(NamedFlow {
+            connection,
+            parties: FlowParties { own, peer, backend: None, outgoing: true, is_private: false, refusal },
+        })
     }
 
     fn port(&self, end: SocketAddr) -> Option<u16> {

@@ -2,7 +2,7 @@
 //!
 //! The host has accepted a client before it learns that the server refuses. So the client gets a reset, and unlike
 //! after a refusal, it does not try the host's other address. Such clients are not forwarded in the other family,
-//! because the server would see them as the network's gateway.
+//! because the server would not see their addresses.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,6 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 
+use crate::core::family::IpFamily;
+use crate::core::policy::ANY_PUBLIC_ADDRESS;
+use crate::core::stand_in::stand_in_range;
+
 /// The addresses of cloud metadata services that are not link-local. They hand out the instance's credentials.
 const CLOUD_METADATA_ADDRESSES: [IpAddr; 4] = [
     IpAddr::V4(std::net::Ipv4Addr::new(100, 100, 100, 200)), // Alibaba
@@ -97,7 +101,10 @@ fn is_martian(ip: IpAddr) -> bool {
         // IPv4-mapped and IPv4-compatible addresses.
         IpAddr::V6(ip) => ip.to_ipv4().is_some(),
     };
-    special || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified()
+    // The stand-ins of IPv4 clients are NAT64's addresses, which also lead to real servers.
+    // No client gets the range's last address, by which `policy check` judges a site that it cannot resolve.
+    let is_stand_in = stand_in_range(IpFamily::V4).contains(&ip) && ip != ANY_PUBLIC_ADDRESS;
+    special || is_stand_in || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified()
 }
 
 /// Link-local addresses and cloud metadata services.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::policy::{EndpointTags, NetworkTags, PlannedPolicy};
 use super::{IngressTarget, Neighbor, NetworkPlan, Plan, PortId};
-use crate::core::policy::{Attempt, EndpointPolicy, Neighborhood, PeerPlace, PeerTag, PolicyVerdict};
+use crate::core::policy::{Attempt, EndpointPolicy, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, is_public};
 use crate::wire::frame::protocol::UDP;
 use crate::wire::mac::Mac;
 
@@ -135,6 +135,10 @@ impl Neighborhood for PlannedNeighborhood<'_> {
         } else {
             PeerPlace::Outside
         }
+    }
+
+    fn is_internet(&self, ip: IpAddr) -> bool {
+        self.network.exit.as_ref().map_or_else(|| is_public(ip), |exit| exit.lan.is_internet(ip))
     }
 
     fn visit_tags(&self, ip: IpAddr, mac: Option<Mac>, mut visit: impl FnMut(PeerTag)) {

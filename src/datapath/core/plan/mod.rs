@@ -43,9 +43,11 @@ use super::collections::cow_map::CowMap;
 use super::collections::map::{self, SeededMap};
 use super::collections::ranked_map::RankedMap;
 use super::hidden::HiddenHosts;
+use super::policy::LanSubnets;
 use super::shard::ShardId;
 use super::stats::encryption::EncryptionCounters;
 use super::stats::traffic::TrafficMeter;
+use crate::core::stand_in::stand_in;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -54,7 +56,7 @@ pub use self::backend::{BackendHealth, HostOutage, STALL_LIMIT, Scheduler, VipBa
 pub use self::deny_list::EgressDenyList;
 pub use self::endpoints::{ForwardingTables, PlannedEndpoint};
 pub use self::ingress_target::IngressTarget;
-pub use self::other_family::{OtherFamilyLimits, appears_as_gateway};
+pub use self::other_family::{OtherFamilyLimits, hides_client};
 pub use self::policy::{EndpointTags, NetworkTags, PlannedPolicy};
 pub use self::published::{PortSet, PublishedPorts};
 pub use self::target::{ForwardTarget, Neighbor, PortId};
@@ -224,6 +226,14 @@ impl Plan {
         self.egress.as_ref().is_none_or(|egress| egress.other_family.admits(target, client))
     }
 
+    /// The stand-in of a client on the internet whose address family `target` lacks.
+    pub(crate) fn stand_in_at(&self, target: &IngressTarget, client: IpAddr) -> Option<IpAddr> {
+        let egress = self.egress.as_ref()?;
+        let is_other_family = client.is_ipv4() != target.to.is_ipv4();
+        let needs_one = is_other_family && egress.lan.is_internet(client);
+        (needs_one && egress.other_family.takes_stand_ins(target)).then(|| stand_in(client))
+    }
+
     /// The ingress targets of all listeners.
     pub fn ingress_targets(&self) -> impl Iterator<Item = IngressTarget> {
         self.egress.iter().flat_map(|egress| egress.entrances.values().copied())
@@ -270,6 +280,7 @@ pub struct Egress {
     /// The host's ports from which containers' UDP may leave.
     pub udp_sources: Arc<UdpSourcePorts>,
     pub other_family: Arc<OtherFamilyLimits>,
+    pub lan: LanSubnets,
 }
 
 impl Egress {

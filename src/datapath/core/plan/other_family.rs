@@ -1,31 +1,45 @@
 //! Which clients a published port forwards from one address family to the other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::ingress_target::IngressTarget;
 use crate::core::policy::OtherFamilyClients;
 
-/// Whether the client of a published port gets the gateway's address, because `server` could not reply to its own.
-pub fn appears_as_gateway(client: IpAddr, server: IpAddr) -> bool {
+/// Whether NAT replaces the address of a published port's client, because `server` could not reply to it.
+pub fn hides_client(client: IpAddr, server: IpAddr) -> bool {
     let is_link_local = matches!(client, IpAddr::V6(ip) if ip.is_unicast_link_local());
     client.is_loopback() || is_link_local || client.is_ipv4() != server.is_ipv4()
 }
 
-/// The targets of published ports whose ingress rules keep out some clients of the other family.
+/// What the ingress rules behind published ports mean for clients of the other family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OtherFamilyLimits(BTreeMap<IngressTarget, OtherFamilyClients>);
+pub struct OtherFamilyLimits {
+    /// The targets that keep out some of them.
+    clients: BTreeMap<IngressTarget, OtherFamilyClients>,
+    /// The targets whose rules would refuse their stand-ins.
+    without_stand_ins: BTreeSet<IngressTarget>,
+}
 
 impl OtherFamilyLimits {
     /// Adds what one port lets through to `target`. If several ports lead there, the most open one counts.
     pub fn add(&mut self, target: IngressTarget, clients: OtherFamilyClients) {
-        let known = self.0.entry(target).or_insert(clients);
+        let known = self.clients.entry(target).or_insert(clients);
         *known = clients.max(*known);
+    }
+
+    /// Makes all clients of the other family appear at `target` as the gateway.
+    pub fn keep_gateway(&mut self, target: IngressTarget) {
+        self.without_stand_ins.insert(target);
     }
 
     /// Who may reach `target` by the family that it does not have.
     pub fn of(&self, target: &IngressTarget) -> OtherFamilyClients {
-        self.0.get(target).copied().unwrap_or(OtherFamilyClients::All)
+        self.clients.get(target).copied().unwrap_or(OtherFamilyClients::All)
+    }
+
+    pub(crate) fn takes_stand_ins(&self, target: &IngressTarget) -> bool {
+        !self.without_stand_ins.contains(target)
     }
 
     /// Whether a client may be forwarded to `target`. In the target's own family, the container's rules decide.

@@ -10,7 +10,7 @@ use super::rule::{Direction, RuleId};
 use super::rule_set::{Clause, RuleIndex, RuleKinds, RuleSet};
 use super::scope::AddressScope;
 use super::tag::PeerTag;
-use super::target::{Ports, behind_nat64, is_public};
+use super::target::{Ports, behind_nat64};
 use super::verdict::{Attempt, PolicyVerdict, RefusalCause};
 use crate::wire::frame::protocol::{ICMP, ICMPV6, TCP, UDP};
 use crate::wire::mac::Mac;
@@ -41,6 +41,9 @@ pub enum PeerPlace {
 /// What is known of the addresses on one network: by the plan for packets, and by the tables for `policy check`.
 pub trait Neighborhood {
     fn place(&self, ip: IpAddr, mac: Option<Mac>) -> PeerPlace;
+
+    /// See [`LanSubnets::is_internet`](super::LanSubnets::is_internet).
+    fn is_internet(&self, ip: IpAddr) -> bool;
 
     /// Visits the tags of the endpoint or the service at an address, and that of the network.
     fn visit_tags(&self, ip: IpAddr, mac: Option<Mac>, visit: impl FnMut(PeerTag));
@@ -288,7 +291,7 @@ impl EndpointPolicy {
     ) -> WithDryRun<RuleMatches> {
         let Attempt { direction, peer, mac, .. } = *attempt;
         // `scope` is `internet` or `private`, or `None` for a peer on the endpoint's own network or a group address.
-        let scope = scope_of(peer, place);
+        let scope = scope_of(peer, place, around);
         let mut matches = WithDryRun::<RuleMatches>::default();
 
         // Rules for addresses, subnets, and keywords such as `internet`. Each set of rules has its own index.
@@ -308,7 +311,7 @@ impl EndpointPolicy {
         // Rules for domains, which apply only beyond the endpoint's own network.
         if self.kinds(direction).has_domains && scope.is_some() {
             for index in self.indexes(direction) {
-                match_names(index, attempt, place, &mut matches);
+                match_names(index, attempt, place, scope, &mut matches);
             }
         }
         matches
@@ -328,11 +331,13 @@ impl EndpointPolicy {
 
 /// Whether `internet` or `private` covers a peer. Neither covers the endpoint's own network, or a group address.
 #[inline]
-fn scope_of(peer: IpAddr, place: PeerPlace) -> Option<AddressScope> {
+fn scope_of(peer: IpAddr, place: PeerPlace, around: &impl Neighborhood) -> Option<AddressScope> {
     match place {
         PeerPlace::Inside | PeerPlace::Misaddressed => None,
         _ if is_group(peer) => None,
-        PeerPlace::OwnHost | PeerPlace::Host | PeerPlace::Outside if is_public(peer) => Some(AddressScope::Internet),
+        PeerPlace::OwnHost | PeerPlace::Host | PeerPlace::Outside if around.is_internet(peer) => {
+            Some(AddressScope::Internet)
+        }
         _ => Some(AddressScope::Private),
     }
 }
@@ -396,9 +401,16 @@ fn match_clause(
 
 /// Adds to `matches` the firewall rules for domains in `index` that match a connection attempt. The attempt's `names`
 /// are those for which the resolver has given the server's address, and `place` says where that server is.
-fn match_names(index: &RuleIndex, attempt: &Attempt<'_>, place: PeerPlace, matches: &mut WithDryRun<RuleMatches>) {
+fn match_names(
+    index: &RuleIndex,
+    attempt: &Attempt<'_>,
+    place: PeerPlace,
+    scope: Option<AddressScope>,
+    matches: &mut WithDryRun<RuleMatches>,
+) {
     let Attempt { peer, protocol, port, names, .. } = *attempt;
     let is_outside = place == PeerPlace::Outside;
+    let is_internet = scope == Some(AddressScope::Internet);
 
     for clause in names.iter().flat_map(|name| index.of_domain(name)) {
         if !clause.ports.contains(protocol, port) {
@@ -409,8 +421,8 @@ fn match_names(index: &RuleIndex, attempt: &Attempt<'_>, place: PeerPlace, match
             continue;
         }
         // Whoever owns an allowed name could point it at the LAN, or at a host of the cluster. So the rule allows only
-        // an address outside the cluster that is public, or else in the subnet that the rule gives (`name@subnet`).
-        let is_plausible_address = is_outside && clause.subnet.map_or(is_public(peer), |net| net.contains(&peer));
+        // an address outside the cluster that is on the internet, or in the subnet that the rule gives (`name@subnet`).
+        let is_plausible_address = is_outside && clause.subnet.map_or(is_internet, |net| net.contains(&peer));
         // DNS and QUIC are allowed by name only if the rule asks for them explicitly.
         if is_plausible_address && opens_by_name(clause, protocol, port) {
             matches.update(clause.dry_run, |found| _ = found.allow_by_name.get_or_insert(clause.id));

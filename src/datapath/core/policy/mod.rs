@@ -13,6 +13,7 @@
 //! | `tag` | hashes of names and labels, by which rules find other containers |
 //! | `verdict` | a new connection, and the decision about it |
 //! | `scope` | `internet`, `private` and the other keywords |
+//! | `lan` | the host's own LAN, which is `private` also by its global IPv6 addresses |
 //! | `rule_set` | the rules of one subject, indexed. All its endpoints share them |
 //! | `dry_run`, `matches` | the rules that match a connection, with and without those in a dry run |
 //! | `endpoint` | the rule sets of one endpoint, and its verdicts |
@@ -25,6 +26,7 @@ mod action;
 mod dry_run;
 mod endpoint;
 mod labels;
+mod lan;
 mod matches;
 mod other_family;
 mod parse;
@@ -42,6 +44,7 @@ pub use self::action::Action;
 pub use self::endpoint::{EndpointPolicy, Neighborhood, PeerPlace};
 pub(crate) use self::endpoint::{HTTP_PORT, HTTPS_PORT};
 pub use self::labels::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, check_labels};
+pub use self::lan::LanSubnets;
 pub use self::other_family::OtherFamilyClients;
 pub use self::parse::{WrittenTarget, parse_rule_targets, parse_targets};
 pub use self::presets::PRESETS;

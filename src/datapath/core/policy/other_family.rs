@@ -1,15 +1,15 @@
 //! Clients of an address family that a container does not have.
 //!
-//! Through a published port, such a client appears as the network's gateway, so the container's ingress rules cannot
-//! tell one from another. The host at which they enter may therefore let in only those whom the rules would admit
-//! anyway.
+//! Through a published port, such a client appears as the network's gateway or as a stand-in, so the container's
+//! ingress rules cannot judge its address. The host at which they enter may therefore let in only those whom the rules
+//! would admit anyway.
 
 use std::net::IpAddr;
 
 use super::action::Action;
 use super::endpoint::EndpointPolicy;
 use super::rule::Direction;
-use super::scope::AddressScope;
+use super::scope::{AddressScope, ClientClass};
 use super::target::is_public;
 use crate::core::family::IpFamily;
 
@@ -37,14 +37,19 @@ impl EndpointPolicy {
     /// address that they may have, and as the gateway. Awaited rules do not count, since the firewall refuses all
     /// clients until they have arrived.
     pub fn other_family_clients(&self, gateway: IpAddr, protocol: u8, port: u16) -> OtherFamilyClients {
-        let admits = |scope| self.admits_scope(IpFamily::of(gateway).other(), scope, protocol, port);
-        if !self.admits_gateway(gateway, protocol, port) || !admits(AddressScope::Private) {
+        let admits = |class| self.admits_class(IpFamily::of(gateway).other(), class, protocol, port);
+        if !self.admits_gateway(gateway, protocol, port) || !admits(ClientClass::Private) {
             OtherFamilyClients::Loopback
-        } else if !admits(AddressScope::Internet) {
+        } else if !admits(ClientClass::Internet) {
             OtherFamilyClients::Private
         } else {
             OtherFamilyClients::All
         }
+    }
+
+    /// Whether the enforced rules admit the stand-ins that a container of this family sees.
+    pub fn admits_stand_ins(&self, family: IpFamily, protocol: u8, port: u16) -> bool {
+        self.admits_class(family, ClientClass::StandIns, protocol, port)
     }
 
     fn admits_gateway(&self, gateway: IpAddr, protocol: u8, port: u16) -> bool {
@@ -56,11 +61,11 @@ impl EndpointPolicy {
         self.admits(matching.map(|clause| clause.action == Action::Allow))
     }
 
-    /// Whether the rules admit every address of one family in `scope`.
-    fn admits_scope(&self, family: IpFamily, scope: AddressScope, protocol: u8, port: u16) -> bool {
+    /// Whether the rules admit every address of one family in `class`.
+    fn admits_class(&self, family: IpFamily, class: ClientClass, protocol: u8, port: u16) -> bool {
         let effects = self.indexes(Direction::Ingress).flat_map(|index| &index.scope_effects);
         let matching =
-            effects.filter(|it| (it.family, it.scope) == (family, scope) && it.ports.contains(protocol, port));
+            effects.filter(|it| (it.family, it.class) == (family, class) && it.ports.contains(protocol, port));
         self.admits(matching.map(|effect| effect.is_allowed))
     }
 
@@ -112,6 +117,22 @@ mod tests {
             let policy = EndpointPolicy::of(rules);
             let admitted = |gateway: &str| policy.other_family_clients(gateway.parse().unwrap(), TCP, 443);
             assert_eq!((admitted("10.1.0.1"), admitted("fd01::1")), (*of_ipv6, *of_ipv4), "{rules:?}");
+        }
+    }
+
+    #[test]
+    fn only_rules_against_all_stand_ins_bring_back_the_gateway() {
+        let cases: &[(&[&str], bool)] = &[
+            (&["allow ingress any:443"], true),
+            (&["allow ingress private", "allow ingress internet"], true),
+            (&["allow ingress 0.0.0.0/0", "allow ingress ::/0"], true),
+            (&["deny ingress 203.0.113.7"], true),
+            (&["deny ingress 192.88.99.76"], true),
+            (&["deny ingress 192.88.99.0/24"], false),
+            (&["allow ingress private", "allow ingress ::/0"], false),
+        ];
+        for (rules, expected) in cases {
+            assert_eq!(EndpointPolicy::of(rules).admits_stand_ins(IpFamily::V4, TCP, 443), *expected, "{rules:?}");
         }
     }
 }

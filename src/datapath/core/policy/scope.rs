@@ -6,6 +6,7 @@ use super::action::Action;
 use super::rule::{Direction, Rule};
 use super::target::{Peer, Ports, is_public};
 use crate::core::family::IpFamily;
+use crate::core::stand_in::stand_in_range;
 
 /// The peers that are keywords.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,12 +17,20 @@ pub(super) enum AddressScope {
     Host,
 }
 
-/// What an enforced ingress rule does to the public or the private addresses of one family: an `allow` has them all,
-/// and a `deny` at least one. A blocklist of thousands of subnets has few different ones.
+/// The clients of one family that a host lets in or keeps out as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ClientClass {
+    Internet,
+    Private,
+    StandIns,
+}
+
+/// What an enforced ingress rule does to a class of clients: an `allow` has them all, and a `deny` at least one. A
+/// blocklist of thousands of subnets has few different ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ScopeEffect {
     pub(super) family: IpFamily,
-    pub(super) scope: AddressScope,
+    pub(super) class: ClientClass,
     pub(super) is_allowed: bool,
     pub(super) ports: Ports,
 }
@@ -35,18 +44,20 @@ impl ScopeEffect {
 
         let is_allowed = rule.action == Action::Allow;
         for family in IpFamily::BOTH {
-            for scope in [AddressScope::Internet, AddressScope::Private] {
+            for class in [ClientClass::Internet, ClientClass::Private, ClientClass::StandIns] {
                 let applies = match rule.target.peer {
                     Peer::Any => true,
-                    Peer::Internet => scope == AddressScope::Internet,
-                    Peer::Private => scope == AddressScope::Private,
+                    Peer::Internet => class != ClientClass::Private,
+                    Peer::Private => class == ClientClass::Private,
                     Peer::Prefix(net) if IpFamily::of(net.addr()) != family => false,
+                    // Whoever denies a single stand-in means its clients. They must not return as the gateway.
+                    Peer::Prefix(net) if class == ClientClass::StandIns => net.contains(&stand_in_range(family)),
                     Peer::Prefix(net) if is_allowed => net.prefix_len() == 0,
-                    Peer::Prefix(net) => scope == AddressScope::Internet || has_private_address(net),
+                    Peer::Prefix(net) => class == ClientClass::Internet || has_private_address(net),
                     _ => false,
                 };
                 if applies {
-                    effects.push(ScopeEffect { family, scope, is_allowed, ports: rule.target.ports });
+                    effects.push(ScopeEffect { family, class, is_allowed, ports: rule.target.ports });
                 }
             }
         }

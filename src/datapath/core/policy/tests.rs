@@ -161,6 +161,10 @@ impl Neighborhood for OneSubnet {
         }
     }
 
+    fn is_internet(&self, ip: IpAddr) -> bool {
+        LanSubnets(vec!["2001:db8:1a4::/64".parse().unwrap()]).is_internet(ip)
+    }
+
     fn visit_tags(&self, _: IpAddr, _: Option<Mac>, _: impl FnMut(PeerTag)) {}
 
     fn backends(&self, _: IpAddr) -> impl Iterator<Item = IpAddr> {
@@ -200,6 +204,21 @@ fn private_is_the_lan_and_not_the_own_network() {
         assert_eq!(judge(&policy, (ip, TCP, 80), &[]), PolicyVerdict::Allow(None), "{ip}");
     }
     assert_eq!(policy.judge_query("a.org"), PolicyVerdict::Allow(None));
+}
+
+#[test]
+fn the_lan_by_ipv6_is_private_to_keywords_and_to_domains() {
+    let nas = ("2001:db8:1a4::5", TCP, 80);
+    for (rule, passes) in [
+        ("allow private", true),
+        ("deny internet", true),
+        ("allow a.org@2001:db8:1a4::/64", true),
+        ("allow internet", false),
+        ("deny private", false),
+        ("allow a.org", false),
+    ] {
+        assert_eq!(judge(&EndpointPolicy::of(&[rule]), nas, &["a.org"]).passes(), passes, "{rule}");
+    }
 }
 
 #[test]

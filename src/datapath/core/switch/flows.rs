@@ -8,6 +8,7 @@ use crate::core::Now;
 use crate::core::balance::{BalancerStats, DirectClient};
 use crate::core::connections::{ConnectionKey, LocalEndpointKey};
 use crate::core::plan::Plan;
+use crate::core::stand_in::StandInUse;
 use crate::wire::vxlan::Vni;
 
 /// Tells a running daemon whether to save flows again.
@@ -54,6 +55,10 @@ impl Switch {
     /// The clients that have lately connected to a server's own address.
     pub(crate) fn direct_clients(&self, now: Now) -> Vec<DirectClient> {
         self.inside.balancer.direct_clients.recent(now)
+    }
+
+    pub(crate) fn stand_in_uses(&self) -> Vec<StandInUse> {
+        self.outside.stand_ins.list()
     }
 
     /// The backend that the load balancer has chosen for a container's connection. `None` for a direct connection.

@@ -10,6 +10,7 @@ use crate::core::balance::{DirectClient, join_saved, split_saved_by_shard};
 use crate::core::connections::{AcceptedConnections, TABLES_PER_ACCOUNT};
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
+use crate::core::stand_in::StandInUse;
 use crate::core::switch::FlowTally;
 use crate::wire::vxlan::Vni;
 use crate::workers::command::{FlowsAndTaps, ShardCommand};
@@ -31,6 +32,11 @@ impl Dataplane {
     /// This host's clients that have lately connected to a server's own address. Waits for the workers.
     pub fn direct_clients(&self) -> Vec<DirectClient> {
         self.ask_all(ShardCommand::DirectClients).concat()
+    }
+
+    /// The latest clients that have entered at this host with a stand-in. Waits for the workers.
+    pub fn stand_in_uses(&self) -> Vec<StandInUse> {
+        self.ask_all(ShardCommand::StandInUses).concat()
     }
 
     /// The TCP connections that the container at a TAP has accepted. Waits for its worker.

@@ -44,7 +44,7 @@ problems! {
         Host port_published_twice[port](why) => "published port {port} is closed"
             Why "{why}";
         Host port_closed_by_rules[user](ports, family) => "{user} cannot be reached at {ports} on this host"
-            Because "only {family} leads there, and ingress rules would see all {family} clients as the gateway"
+            Because "only {family} leads there, and ingress rules cannot see the addresses of {family} clients"
             Do "use a dual-stack network";
         Host server_single_stack[publisher](sort, family, ports, containers, wildcard, example) after 4 s =>
             "{sort} {publisher} does not answer {family} clients on published port {ports}"

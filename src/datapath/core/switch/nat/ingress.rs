@@ -10,7 +10,7 @@ use crate::core::conntrack::{FlowKey, TcpSegment};
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::flows::UdpClient;
 use crate::core::edge::message::{EdgeOrder, IngressMapping};
-use crate::core::plan::{ForwardTarget, IngressTarget, NetworkPlan, PortId, appears_as_gateway};
+use crate::core::plan::{ForwardTarget, IngressTarget, NetworkPlan, PortId, hides_client};
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::wire::frame::{Net, View, protocol};
@@ -25,13 +25,13 @@ impl Nat<'_> {
         let ip = client.ip().to_canonical();
         let ingress = self.plan.ingress_target(listener).filter(|target| self.plan.admits_client(target, ip));
         let place = ingress.and_then(|to| Some((to, self.plan.network(to.vni)?)));
-        let Some((IngressTarget { vni, to, udp }, network)) = place else {
+        let Some((target @ IngressTarget { vni, to, udp }, network)) = place else {
             return self.outside.orders.push(EdgeOrder::End { flow });
         };
 
-        // SNAT to the gateway if the container cannot reply to the client's address.
+        // SNAT if the container cannot reply to the client's address.
         let shown = match network.subnet_of(to.ip()) {
-            Some(subnet) if appears_as_gateway(ip, to.ip()) => subnet.gateway,
+            Some(subnet) if hides_client(ip, to.ip()) => self.plan.stand_in_at(&target, ip).unwrap_or(subnet.gateway),
             _ => ip,
         };
 
@@ -43,7 +43,7 @@ impl Nat<'_> {
             return self.outside.orders.push(EdgeOrder::End { flow });
         }
 
-        self.outside.flows.record_client(flow, ip);
+        self.outside.record_client(flow, &free_key.unwrap_or(flow_key), ip, self.now);
         if udp {
             self.outside.flows.set_udp_client(flow, UdpClient { listener, reported_backend: None });
         }

@@ -122,7 +122,7 @@ impl Nat<'_> {
         }
 
         self.outside.flows.restore(flow, flow_key, self.now);
-        self.outside.flows.record_client(flow, real_client);
+        self.outside.record_client(flow, &flow_key, real_client, self.now);
         if udp {
             let client = UdpClient { listener, reported_backend: Some(backend) };
             self.outside.flows.set_udp_client(flow, client);

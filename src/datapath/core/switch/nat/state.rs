@@ -8,7 +8,7 @@ use super::host_ports::{HostPolicies, is_closed_host_port};
 use super::udp_sources::move_to_published;
 use crate::core::Now;
 use crate::core::balance::FragmentTracker;
-use crate::core::conntrack::SharedFlowKeys;
+use crate::core::conntrack::{FlowKey, SharedFlowKeys};
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::flows::{NatStats, NatTable};
 use crate::core::edge::handshakes::IngressHandshakes;
@@ -16,6 +16,7 @@ use crate::core::edge::message::{EdgeOrder, EdgeQuotaReached};
 use crate::core::edge::return_paths::ReturnPaths;
 use crate::core::edge::server_name::ServerNameCheck;
 use crate::core::plan::{Egress, OtherFamilyLimits, Plan, PortId, UdpSourcePorts};
+use crate::core::stand_in::{StandInLog, StandInUse, stand_in};
 use crate::core::switch::overlay::OverlayState;
 use crate::wire::frame::View;
 use crate::wire::vxlan::Vni;
@@ -32,6 +33,7 @@ pub struct NatState {
     pub(super) handshakes: IngressHandshakes,
     /// The real addresses of this host's processes, which containers see as the gateway.
     pub(super) host_processes: ReturnPaths<SocketAddr>,
+    pub(crate) stand_ins: StandInLog,
     /// Ports of first fragments. Later fragments have none, and follow the first.
     pub(super) fragments: FragmentTracker<(u16, u16)>,
     /// Limits of the edge process that were reached.
@@ -76,6 +78,7 @@ impl NatState {
             remote_clients: ReturnPaths::new(seed),
             handshakes: IngressHandshakes::new(seed),
             host_processes: ReturnPaths::new(seed),
+            stand_ins: StandInLog::default(),
             fragments: FragmentTracker::new(seed),
             full: Vec::new(),
             orders: Vec::new(),
@@ -152,6 +155,14 @@ impl NatState {
     pub(crate) fn tick(&mut self, plan: &Plan, now: Now) {
         if self.has_stranded_flows && now >= NAT_STARTUP_GRACE {
             self.end_stranded_flows(plan, now);
+        }
+    }
+
+    /// Remembers the own address of a flow's external client, in case the container does not see it.
+    pub(super) fn record_client(&mut self, flow: EdgeFlowId, flow_key: &FlowKey, client: IpAddr, now: Now) {
+        self.flows.record_client(flow, client);
+        if flow_key.outside.ip() == stand_in(client) {
+            self.stand_ins.add(StandInUse { protocol: flow_key.protocol, shown: flow_key.outside, client, at: now });
         }
     }
 

@@ -35,6 +35,7 @@ fn exit() -> Option<Arc<Egress>> {
         node_ids: vec![[2; 32], [3; 32]],
         udp_sources: Arc::default(),
         other_family: Arc::default(),
+        lan: Default::default(),
     }))
 }
 

@@ -67,6 +67,7 @@ fn publishing(backend: Host, protocol: u8) -> NetworkPlanSpec {
         node_ids: vec![[1; 32], [2; 32], [3; 32]],
         udp_sources: Arc::default(),
         other_family: Arc::default(),
+        lan: Default::default(),
     };
     let ports = Arc::new([(protocol, 80)].into());
     let published = [(backend.v4, ports)].into_iter().collect();
