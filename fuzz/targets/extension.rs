@@ -55,6 +55,7 @@ fuzz_target!(|input: &[u8]| {
     go_on(&mut host);
     host.tables.published_port_states(&[]);
     host.machine.profile_of(&peer.id());
+    host.machine.protections();
     host.machine.other_cluster_report_of(peer.id());
 
     let endpoint = host.tables.get_endpoint(&ENDPOINT).expect("no extension removes its endpoint");

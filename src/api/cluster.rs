@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use super::{DataPath, MissingNode, NatPath, ProbeLoss, Session};
+use super::{DataPath, FrameProtection, MissingNode, NatPath, ProbeLoss, Session};
 
 /// The settings of a new cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,11 +179,14 @@ pub struct NodeDetails {
     /// Whether the host is intermittent and does not answer, which is expected. `state` is then `down` or `unknown`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub away: bool,
+    /// What protects the frames of unencrypted networks between this host and that one. Absent for the local host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protection: Option<FrameProtection>,
 }
 
 impl From<Node> for NodeDetails {
     fn from(node: Node) -> NodeDetails {
-        NodeDetails { node, loss: None, away: false }
+        NodeDetails { node, loss: None, away: false, protection: None }
     }
 }
 

@@ -144,7 +144,7 @@ pub use flow_reports::{
 pub use known::{KnownOrLater, as_it_came};
 pub use nat::{BehindNat, NatPath};
 pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
-pub use path::{DataPath, EndpointPing, Ping, PingDetails, ProbeLoss};
+pub use path::{DataPath, EndpointPing, FrameProtection, Ping, PingDetails, ProbeLoss};
 
 pub(crate) use peer_query::{PeerQuery, UnderlayAnswer};
 pub use policy::{

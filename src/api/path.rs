@@ -117,6 +117,21 @@ fn closed_port_advice(port: &str) -> String {
     format!("{port} does not arrive: open the port in firewalls and security groups")
 }
 
+/// What protects the frames of unencrypted networks between two members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct FrameProtection {
+    /// Whether all frames are encrypted.
+    pub encrypted: bool,
+    /// Whether frames are plain, with a secret tag that proves their sender.
+    pub tagged: bool,
+    /// `nat`, `internet`, `tags-guessed`, `tags-blocked`, `private`, `one-link`, `trusted` or `old-version`.
+    pub reason: String,
+    /// The reason in words.
+    pub explanation: String,
+}
+
 /// The loss on the VXLAN path between this host and another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]

@@ -26,6 +26,8 @@ pub enum PeerState {
 pub enum PeerFault {
     /// Handshakes fail, which affects only encrypted networks.
     NoSession,
+    /// Handshakes fail with a node to which all frames are sealed.
+    NoSessionAtAll,
     /// The VXLAN port is blocked in one direction, or both.
     PathClosed,
     /// The failure detector gets no answer.

@@ -26,6 +26,7 @@
 //! | [`mixed`] | hosts of both versions in one cluster |
 //! | [`drain`] | direct clients of a backend that drains, on a host of the release |
 //! | [`nat`] | hosts behind NAT beside a host of the release |
+//! | [`protection`] | which pairs of hosts seal or tag their frames, also over an upgrade and back |
 //! | [`verbs`] | each version's command line at the other's daemon |
 //! | [`upgrade`] | one host after the other is upgraded and goes back, under connections |
 //! | [`edge_process`] | the edge process of before the upgrade, and the way back |
@@ -52,6 +53,7 @@ mod mixed;
 mod nat;
 mod new_types;
 mod plugins;
+mod protection;
 mod states;
 mod stopped_cluster;
 mod tables;

@@ -125,6 +125,11 @@ impl Fabric {
         self.rules(&format!("oifname \"p{to}\" udp dport 4789 @th,64,8 != {probe} drop"));
     }
 
+    /// Drops VXLAN with a reserved bit, as a firewall that inspects it might.
+    pub fn drop_tagged_frames(&self) {
+        self.rules("udp dport 4789 @th,64,8 8 @th,72,24 != 0 drop");
+    }
+
     /// Lets only gossip pass. Hosts then look like those that have stopped, and still count as up.
     pub fn pass_only_gossip(&self) {
         self.rules("udp dport 4789 drop\ntcp dport 7946 drop");

@@ -36,6 +36,7 @@ pub mod machine;
 pub mod mock_docker;
 pub mod netns;
 pub mod numbered;
+pub mod on_wire;
 pub mod pages;
 mod poll;
 pub mod problems;

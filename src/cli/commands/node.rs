@@ -24,14 +24,14 @@ Examples:
 pub(in crate::cli) enum NodeCommand {
     /// List the cluster's hosts
     ///
-    /// An asterisk marks this host. DATA and SEAL are shown only for hosts that share a network with it.
+    /// An asterisk marks this host. DATA is shown only for hosts that share a network with it.
     ///
     /// DATA shows the round-trip time, or how long this host's frames have been failing to arrive. `one way` means that
     /// only the other host's frames are lost. `slow` means that round trips take seconds, and `lossy` means that packet
     /// loss is persistently high.
     ///
-    /// SEAL shows the cipher for encrypted networks. It is `none` if the hosts have no session (`vxmesh status` says
-    /// why), and `-` if none is needed.
+    /// SEAL shows the cipher of the frames to a host, or `none` if the hosts lack a session (`vxmesh status` says why).
+    /// With `plain`, only networks with `--opt encrypted` are encrypted on that path.
     ///
     /// An `--intermittent` host that does not answer is shown as `away`. JSON output and `--filter` also count it as
     /// `down`.
@@ -125,7 +125,7 @@ pub(in crate::cli) fn table(nodes: &[api::NodeDetails], id: impl Fn(&str) -> Str
     if relayed.is_empty() { table } else { format!("{table}\n{}", output::lines(relayed)) }
 }
 
-fn table_row(api::NodeDetails { node, loss, away }: &api::NodeDetails, shown_id: String) -> Vec<String> {
+fn table_row(api::NodeDetails { node, loss, away, protection }: &api::NodeDetails, shown_id: String) -> Vec<String> {
     let name = if node.this { format!("{} *", node.name) } else { node.name.clone() };
 
     let mut shown_state = state(&node.state, *away);
@@ -144,7 +144,12 @@ fn table_row(api::NodeDetails { node, loss, away }: &api::NodeDetails, shown_id:
 
     // A node that is away is expected to be silent, so it shows no faults.
     let data_path = data(node.data.as_ref().filter(|_| !away), *loss);
-    let cipher = seal::cipher(node.seal.as_ref().filter(|_| !away));
+    let session = node.seal.as_ref().filter(|_| !away);
+    let cipher = match protection.as_ref().filter(|it| !it.encrypted) {
+        Some(_) if session.is_some_and(|it| it.wanted) => format!("{} or plain", seal::cipher(session)),
+        Some(_) => "plain".to_owned(),
+        None => seal::cipher(session),
+    };
     vec![name, shown_id, shown_state, address, data_path, cipher]
 }
 
@@ -187,7 +192,7 @@ fn brief(seconds: u64) -> String {
 
 /// Formats a node for the terminal, with a row for each property.
 fn summary(details: &api::NodeDetails) -> String {
-    let api::NodeDetails { node, loss, away } = details;
+    let api::NodeDetails { node, loss, away, protection } = details;
     let drained = if node.drained { ", drained" } else { "" };
     // The VTEP address of a node behind NAT only identifies the node. No packet has that address.
     let vtep_remark = if node.behind_nat { " (only an identifier: the host is behind NAT)" } else { "" };
@@ -212,6 +217,14 @@ fn summary(details: &api::NodeDetails) -> String {
     // `path` says how frames travel if one of the two hosts is behind NAT.
     if let Some(path) = &node.path {
         rows.push(row(["PATH", &path.to_string()]));
+    }
+    if let Some(api::FrameProtection { encrypted, tagged, explanation, .. }) = protection {
+        let how = match (encrypted, tagged) {
+            (true, _) => "encrypted",
+            (false, true) => "plain, with a tag",
+            (false, false) => "plain",
+        };
+        rows.push(row(["FRAMES", &format!("{how}: {explanation}")]));
     }
     // These rows describe the encrypted session with the node.
     rows.extend(seal::summary(node.seal.as_ref()));

@@ -7,10 +7,11 @@ use crate::api::{self, Verification};
 use crate::cli::output::{self, FormatArg};
 use crate::client::{Client, path};
 
-/// Verify that an encrypted network's frames cannot be read, replayed or forged on the underlay
+/// Verify that a network's frames cannot be read, replayed or forged on the underlay
 ///
 /// Exchanges marked frames with the network's other hosts while capturing the underlay. Then sends replayed, modified
-/// and plaintext frames to each of those hosts and to this one. Exits with status 1 if any get through.
+/// and plaintext frames to each of those hosts and to this one. Exits with status 1 if any get through, or if the
+/// network's frames to a host are not encrypted.
 ///
 /// Requires CAP_NET_RAW. The network needs endpoints on this host and at least one other host.
 #[derive(Debug, Args)]

@@ -55,6 +55,34 @@ impl NodeProfile {
     }
 }
 
+/// What decides how plain frames are protected between a node and the other members. The extension has the node as its
+/// owner and its id. A node with the default has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnderlayProfile {
+    /// The node's VTEP with the prefix length of its link, if that address is public and on an interface.
+    pub link: Option<IpNet>,
+    /// The setting `trusted-underlay`.
+    pub trusted: Vec<IpNet>,
+    /// The members from whose addresses too many wrong tags have come.
+    pub tags_guessed: Vec<NodeId>,
+    /// The members that the node's tagged frames do not reach.
+    pub tags_blocked: Vec<NodeId>,
+}
+
+impl ExtensionContent for UnderlayProfile {
+    const KIND: u16 = 65;
+}
+
+impl UnderlayProfile {
+    pub fn key(node: NodeId) -> EntryKey {
+        key::<UnderlayProfile>(Some(node), Realm::Cluster, node.id())
+    }
+
+    pub fn is_key(key: &EntryKey) -> bool {
+        matches!(key, EntryKey::Extension(ExtensionKey { kind: UnderlayProfile::KIND, .. }))
+    }
+}
+
 /// A node has met a host that has the cluster's token, but is in another cluster. The extension has the node as its
 /// owner and its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +156,8 @@ mod tests {
         assert_eq!(read::<AllowedAddresses>(&[200, 1, 9]), None);
         let profile = NodeProfile { intermittent: true, listen: Some([10, 0, 0, 2].into()) };
         assert_eq!(bytes(&profile), [1, 1, 0, 10, 0, 0, 2]);
+        let underlay = UnderlayProfile { link: "192.0.2.7/24".parse().ok(), ..UnderlayProfile::default() };
+        assert_eq!(bytes(&underlay), [1, 0, 192, 0, 2, 7, 24, 0, 0, 0]);
         let report = OtherClusterReport { control: "10.0.0.2:7946".parse().unwrap() };
         assert_eq!(bytes(&report), [0, 10, 0, 0, 2, 138, 62]);
     }

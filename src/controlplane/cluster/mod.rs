@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`entry`] | signed entries, which all other modules here use |
 //! | [`extensions`] | typed contents of extensions: fields that later releases add to frozen entries |
+//! | [`protection`] | whether the frames between two members are sealed, tagged or standard VXLAN |
 //! | [`rpc`] | requests and responses between two nodes |
 //! | [`owned`] | ranges of addresses, VNIs and subnets, each owned by one node |
 //! | [`voting`] | Paxos decisions that a quorum of voters must sign, such as removals |
@@ -21,6 +22,7 @@ pub mod entry;
 pub mod extensions;
 pub mod membership;
 pub mod owned;
+pub mod protection;
 pub mod replica;
 pub mod rpc;
 pub mod secret;

@@ -9,6 +9,7 @@
 //! | `edits`, `network_edits`, `service_edits` | merge concurrent updates of a network or a service |
 //! | `endpoint_owners` | which entry wins if several name one endpoint id |
 //! | `endpoint_references` | which endpoint a name, an alias or an id means in a command |
+//! | `peer_guards` | with which members frames are tagged or sealed |
 //! | `peer_states` | the verdict on each other node |
 //! | `undo` | rollback of changes that the disk has refused |
 //! | `range_request` | retries commands that need address ranges from other nodes |
@@ -49,6 +50,7 @@ mod networks;
 mod orphans;
 mod parked_rules;
 mod parked_table;
+mod peer_guards;
 mod peer_states;
 mod range_request;
 mod reconcile;
@@ -124,6 +126,7 @@ pub struct NodeState {
     no_session_since: BTreeMap<NodeId, Now>,
     /// Nodes that are down, whatever the fault, and since when.
     faulty_since: BTreeMap<NodeId, Now>,
+    tag_locks: peer_guards::TagLocks,
     /// How each member's endpoints are in the tables. `None` if they may differ.
     shown: BTreeMap<NodeId, Option<NodePresence>>,
     /// Networks, services and ranges of this node that have changed, and may need further writes.
@@ -195,6 +198,7 @@ impl NodeState {
             has_remote_endpoint_changes: false,
             no_session_since: BTreeMap::new(),
             faulty_since: BTreeMap::new(),
+            tag_locks: BTreeMap::new(),
             shown: BTreeMap::new(),
             unsettled: BTreeSet::new(),
             rules: RuleFollower::default(),

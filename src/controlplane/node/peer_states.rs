@@ -8,6 +8,7 @@ use vxmesh_datapath::core::plan::STALL_LIMIT;
 
 use super::NodeState;
 use crate::cluster::entry::NodeId;
+use crate::cluster::protection::PathProtection;
 use crate::cluster::state::ProbeDirection;
 use crate::compact::CollectBTree;
 use crate::peer_state::{PeerFault, PeerState};
@@ -42,7 +43,8 @@ impl NodeState {
         if machine.data_path(id).is_some_and(|path| !path.is_usable()) {
             down(PeerFault::PathClosed)
         } else if self.no_session_since.get(id).is_some_and(|since| now >= *since + handshake_timeout) {
-            down(PeerFault::NoSession)
+            let seals_all = machine.protection_to(id).is_some_and(PathProtection::is_sealed);
+            down(if seals_all { PeerFault::NoSessionAtAll } else { PeerFault::NoSession })
         } else if machine.lasting_loss(id).is_some() {
             PeerState::Lossy
         } else {
@@ -55,7 +57,7 @@ impl NodeState {
         // A stall is timed by this host's own probes. The failure detector is seconds late at both of its ends, and
         // also believes what other members say.
         let unanswered_since = match fault {
-            PeerFault::NoSession => self.no_session_since.get(id).copied(),
+            PeerFault::NoSession | PeerFault::NoSessionAtAll => self.no_session_since.get(id).copied(),
             PeerFault::PathClosed | PeerFault::Silent => self.machine.unanswered_since(id),
         };
         let is_overdue = unanswered_since.is_some_and(|since| now >= since + STALL_LIMIT);

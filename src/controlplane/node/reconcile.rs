@@ -13,6 +13,7 @@ use super::service_edits::ServiceEdit;
 use super::{DirtyRecords, EndpointOwner, NodePresence, NodeState, UndoLog, edits, records};
 use crate::cluster::entry::{EndpointBody, EntryKey, ExtensionKey, IpamResource, NodeId};
 use crate::cluster::extensions::ExtensionContent;
+use crate::cluster::extensions::UnderlayProfile;
 use crate::compact::CollectBTree;
 use crate::tables::{EndpointLocation, EndpointRecord, Id};
 
@@ -94,8 +95,13 @@ impl NodeState {
             self.apply_record(now, key);
         }
 
-        if changed.iter().any(|key| matches!(key, EntryKey::Node(_) | EntryKey::Member(_) | EntryKey::Decision(_))) {
+        let describes_member = |key: &EntryKey| {
+            matches!(key, EntryKey::Node(_) | EntryKey::Member(_) | EntryKey::Decision(_))
+                || UnderlayProfile::is_key(key)
+        };
+        if changed.iter().any(describes_member) {
             self.apply_member_vteps();
+            self.apply_peer_guards();
             self.apply_peer_states(now);
         }
         self.stale |= self.rules.apply(&self.machine, &mut self.tables, changed);
@@ -365,6 +371,8 @@ impl NodeState {
                 self.apply_node(now, node);
             }
         }
+        // Another member may hold a contested address now.
+        self.apply_peer_guards();
         self.apply_drains();
         self.apply_peer_states(now);
 

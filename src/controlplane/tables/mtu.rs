@@ -1,10 +1,12 @@
 //! The MTU of networks: the requested size, limited by the underlay's MTU and by the path MTUs to other hosts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use vxmesh_datapath::core::collections::map::map;
 use vxmesh_datapath::core::hidden::{HiddenHosts, relay_overhead};
+use vxmesh_datapath::core::peer_guard::PeerGuard;
 
 use super::network::smallest_mtu;
 use super::{Id, NetworkRecord, Tables};
@@ -21,7 +23,7 @@ impl Tables {
         if before == mtu {
             return;
         }
-        if self.hidden.seals_all_to(vtep) {
+        if self.seals_all_to(vtep) {
             return self.cache.networks.clear();
         }
         let holding = self.endpoints.networks_at(vtep);
@@ -52,6 +54,33 @@ impl Tables {
         is_changed
     }
 
+    /// Sets with which members frames are tagged or sealed. Returns whether that has changed.
+    pub(crate) fn set_guards(&mut self, guards: BTreeMap<IpAddr, PeerGuard>) -> bool {
+        if guards.len() == self.guards.len() && guards.iter().all(|(vtep, guard)| self.guards.get(vtep) == Some(guard))
+        {
+            return false;
+        }
+
+        let sealed_peers = guards.iter().filter(|(_, guard)| guard.seals_all).map(|(vtep, _)| *vtep).into_set();
+        if sealed_peers != self.sealed_peers {
+            self.sealed_peers = sealed_peers;
+            self.cache.networks.clear();
+        }
+        let mut by_vtep = map(self.seed);
+        by_vtep.extend(guards);
+        self.guards = Arc::new(by_vtep);
+        true
+    }
+
+    /// The members to which all frames are sealed, although neither host is behind NAT.
+    pub fn sealed_peers(&self) -> &BTreeSet<IpAddr> {
+        &self.sealed_peers
+    }
+
+    fn seals_all_to(&self, vtep: IpAddr) -> bool {
+        self.hidden.has_nat_towards(vtep) || self.sealed_peers.contains(&vtep)
+    }
+
     /// Which hosts are behind NAT.
     pub fn hidden(&self) -> &HiddenHosts {
         &self.hidden
@@ -79,16 +108,18 @@ impl Tables {
             // On a hidden host, the first container must fit the hosts that get one later.
             narrow.retain(|(vtep, _)| self.hidden.is_own || here.contains(vtep));
         }
-        let narrowest = narrow.into_iter().map(|(_, inside)| inside).min();
+        // The first container leaves room for the seal too, or its first large datagram to a later one would be lost.
+        let with_seal = self.sealed_peers.first().map(|_| self.underlay.inner_mtu(self.underlay.mtu, true));
+        let narrowest = narrow.into_iter().map(|(_, inside)| inside).chain(with_seal).min();
         narrowest.map_or(widest, |mtu| mtu.max(smallest_mtu(network.has_ipv6())).min(widest))
     }
 
     /// The VTEPs of a network whose path MTU is too low for the network's largest packets, each with its inner MTU.
-    /// Links with a hidden end count without an endpoint too: clients of published ports enter at any host.
+    /// Sealed links count without an endpoint too: clients of published ports enter at any host.
     pub(super) fn low_path_mtus(&self, network: &NetworkRecord) -> Vec<(IpAddr, u16)> {
         let widest = self.underlay.configured_mtu(network);
 
-        let paths = self.path_mtus.iter().filter(|(vtep, _)| !self.hidden.seals_all_to(**vtep));
+        let paths = self.path_mtus.iter().filter(|(vtep, _)| !self.seals_all_to(**vtep));
         let paths = paths.map(|(vtep, mtu)| (*vtep, self.underlay.inner_mtu(*mtu, network.encrypted())));
         let mut narrow: Vec<_> = paths.filter(|(_, inside)| *inside < widest).collect();
         if !narrow.is_empty() {
@@ -96,12 +127,18 @@ impl Tables {
             narrow.retain(|(vtep, _)| vteps.contains(vtep));
         }
 
-        let links = self.hidden.names.iter().chain(&self.hidden.public).map(|vtep| (*vtep, self.link_mtu(*vtep)));
+        let links = self
+            .hidden
+            .names
+            .iter()
+            .chain(&self.hidden.public)
+            .chain(&self.sealed_peers)
+            .map(|vtep| (*vtep, self.link_mtu(*vtep)));
         narrow.extend(links.filter(|(_, inside)| *inside < widest));
         narrow
     }
 
-    /// The inner MTU of a link with a hidden end. Two hidden hosts always leave room for a relay, so that a change of
+    /// The inner MTU of a link that seals all frames. Two hidden hosts always leave room for a relay, so that a change of
     /// path changes no MTU.
     fn link_mtu(&self, vtep: IpAddr) -> u16 {
         let packet = self.path_mtus.get(&vtep).copied().unwrap_or(self.underlay.mtu);

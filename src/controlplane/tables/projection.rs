@@ -32,6 +32,7 @@ impl Tables {
             .with_port_owners(self.ports.iter().map(|(id, port)| (*port, id.0)))
             .with_unopened(self.unopened_addresses())
             .with_hidden(self.hidden.clone())
+            .with_guards(self.guards.clone())
             .with_partial_checksums(self.partial_checksums.iter().copied().filter(|_| !self.completes_checksums));
 
         if self.ingress_networks().is_empty() {

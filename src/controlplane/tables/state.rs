@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use vxmesh_datapath::core::collections::cow_map::CowMap;
+use vxmesh_datapath::core::collections::map::{SeededMap, map};
 use vxmesh_datapath::core::hidden::HiddenHosts;
+use vxmesh_datapath::core::peer_guard::PeerGuard;
 use vxmesh_datapath::core::plan::{self, PortId};
 use vxmesh_datapath::core::stats::encryption::EncryptionStats;
 use vxmesh_datapath::core::stats::traffic::TrafficTotals;
@@ -44,6 +46,10 @@ pub struct Tables {
     /// Whether this host sends them none.
     pub(super) completes_checksums: bool,
     pub(super) hidden: Arc<HiddenHosts>,
+    /// By the members' VTEPs.
+    pub(super) guards: Arc<SeededMap<IpAddr, PeerGuard>>,
+    /// The VTEPs among `guards` to which all frames are sealed.
+    pub(super) sealed_peers: BTreeSet<IpAddr>,
     /// The counters of each network that was ever in a plan.
     pub(super) runtime: BTreeMap<Id, NetworkRuntime>,
     pub(super) cache: PlanCache,
@@ -77,6 +83,8 @@ impl Tables {
             partial_checksums: BTreeSet::new(),
             completes_checksums: false,
             hidden: Arc::default(),
+            guards: Arc::new(map(seed)),
+            sealed_peers: BTreeSet::new(),
             runtime: BTreeMap::new(),
             cache: PlanCache::default(),
             known: BTreeMap::new(),

@@ -124,6 +124,7 @@ fn dispatch_outputs(control: &Arc<Control>, sockets: &ControlSockets) -> Duratio
             // Datagrams to send, and the answer to a ping that a command waits for.
             ClusterOutput::Datagram { to, bytes } => send_gossip(control, sockets, to, &bytes),
             ClusterOutput::Probe { vtep, bytes } => send_probe(control, sockets, vtep, &bytes),
+            ClusterOutput::TaggedProbe { vtep, bytes } => send_tagged_probe(control, sockets, vtep, &bytes),
             ClusterOutput::Pong(nonce) => control.answered_ping(nonce),
 
             // RPCs. After a failed write to the disk, one that carries replicated entries is not sent, since peers
@@ -209,6 +210,13 @@ fn send_probe(control: &Control, sockets: &ControlSockets, vtep: IpAddr, bytes: 
     if let Some(udp) = &sockets.udp {
         let probe = [&[sealed::PROBE], bytes].concat();
         control.dataplane.send_probe(vtep, &probe, &socket2::SockRef::from(udp));
+    }
+}
+
+fn send_tagged_probe(control: &Control, sockets: &ControlSockets, vtep: IpAddr, bytes: &[u8]) {
+    let plan = control.plan.load();
+    if let (Some(udp), Some(guard)) = (&sockets.udp, plan.guard_of(vtep)) {
+        control.dataplane.send_probe(vtep, &guard.lock.tag().probe(bytes), &socket2::SockRef::from(udp));
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::timeout;
 use vxmesh_controlplane::cluster::entry::SignedEntry;
+use vxmesh_controlplane::cluster::extensions::UnderlayProfile;
 use vxmesh_controlplane::cluster::state::IdentityOrigin;
 use zeroize::Zeroizing;
 
@@ -31,6 +32,9 @@ impl Control {
         let mut started = ClusterRuntime::start(stored_identity, IdentityOrigin::Made, entries, node, self.now())?;
         // At once, or the voters of a young cluster would give an intermittent host a seat first.
         started.1.set_profile(self.now(), profile(&self.options, &state.underlay));
+        // Likewise, or neighbours would begin by sealing their frames.
+        let (link, trusted) = (self.public_link(&state.underlay), self.options.trusted_underlay.clone());
+        started.1.set_underlay_profile(self.now(), &UnderlayProfile { link, trusted, ..UnderlayProfile::default() });
         state.replace_cluster(started);
         state.node.rebuild_tables(self.now());
         Ok(())

@@ -1,9 +1,13 @@
 //! The loss rate of data paths, and the other details of nodes, as the API shows them.
 
+use std::collections::BTreeMap;
+
 use futures_util::future::join_all;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::cluster::state::{ClusterState, ProbeDirection};
+use vxmesh_controlplane::compact::CollectBTree;
 
+use super::protection;
 use super::verbs::find_node;
 use crate::api;
 use crate::daemon::Control;
@@ -27,11 +31,14 @@ impl Control {
         let lossy = machine.data_peers().filter_map(|id| Some((id, loss_of(machine, &id)?)));
         let lossy: Vec<(String, api::ProbeLoss)> = lossy.map(|(id, loss)| (id.to_string(), loss)).collect();
         let away: Vec<String> = machine.excused().map(|id| id.to_string()).collect();
+        let protections = machine.protections().into_iter().map(|(id, it)| (id.to_string(), protection::view(it)));
+        let mut protections: BTreeMap<String, api::FrameProtection> = protections.into_map();
 
         let mut details = Vec::new();
         for node in nodes {
             let loss = lossy.iter().find(|(id, _)| *id == node.id).map(|(_, loss)| *loss);
-            details.push(api::NodeDetails { away: away.contains(&node.id), node, loss });
+            let protection = protections.remove(&node.id);
+            details.push(api::NodeDetails { away: away.contains(&node.id), node, loss, protection });
         }
         details
     }

@@ -11,6 +11,7 @@
 //! | `driver` | the control port's sockets |
 //! | `parking`, `relay` | requests to a host behind NAT: it parks connections, and a public member passes callers on |
 //! | `nat` | hosts behind NAT as the API shows them |
+//! | `protection` | announces this host's link; whether frames to a member are sealed or tagged, as the API shows it |
 //! | `catch_up` | anti-entropy on demand, for networks and services that others have just written |
 //! | `allocation` | asks other hosts for the address ranges that an allocation needs |
 //! | `duplicates` | duplicate identities, addresses and names, and the response to clones |
@@ -52,6 +53,7 @@ mod peer_queries;
 mod peer_traffic;
 mod ping;
 pub(super) mod problems;
+pub(super) mod protection;
 mod quorum;
 pub(super) mod rejoin;
 mod relay;

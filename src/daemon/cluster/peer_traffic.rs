@@ -54,8 +54,11 @@ impl Control {
 
     /// Reports the missing sessions, and updates the peers' states. Call this once a second. Blocks.
     pub(in crate::daemon) fn update_reachability(&self) {
-        let is_encrypted = self.lock().node.tables.networks().any(|network| network.encrypted());
-        let sessions = if is_encrypted { self.dataplane.sessions() } else { Vec::new() };
+        let needs_sessions = {
+            let tables = &self.lock().node.tables;
+            !tables.sealed_peers().is_empty() || tables.networks().any(|network| network.encrypted())
+        };
+        let sessions = if needs_sessions { self.dataplane.sessions() } else { Vec::new() };
         let has_work = {
             let state = &mut *self.lock();
             let missing = sessions.iter().filter(|report| report.session.is_none()).map(|report| report.node);

@@ -1,5 +1,6 @@
 //! Problems of members that are up, by their symptoms and whatever the cause.
 
+use vxmesh_controlplane::cluster::protection::PathProtection;
 use vxmesh_controlplane::cluster::state::SyncFailure;
 use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::peer_state::PeerFault;
@@ -8,7 +9,7 @@ use vxmesh_datapath::core::Now;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 
 /// The problems for `status` that show in the exchange with other members: entries that do not sync, a member that
-/// cannot write to its disk, a missing session, and lasting packet loss.
+/// cannot write to its disk, forged frames, a missing session, and lasting packet loss.
 pub(super) fn problems(node: &NodeState, now: Now) -> Vec<ActiveProblem> {
     let machine = &node.machine;
     let mut problems = Vec::new();
@@ -27,8 +28,13 @@ pub(super) fn problems(node: &NodeState, now: Now) -> Vec<ActiveProblem> {
 
     problems.extend(machine.failed_disks().map(|id| codes::node_cannot_write(machine.name_of(&id))));
 
+    let guessed = machine.underlay_profile_of(&machine.me()).tags_guessed;
+    for id in guessed.iter().filter(|id| machine.protection_to(id) == Some(PathProtection::TagsGuessed)) {
+        problems.push(codes::tags_guessed(machine.name_of(id)));
+    }
+
     for id in machine.up() {
-        if node.peer_state(now, &id).fault() == Some(PeerFault::NoSession) {
+        if matches!(node.peer_state(now, &id).fault(), Some(PeerFault::NoSession | PeerFault::NoSessionAtAll)) {
             problems.push(codes::no_session(machine.name_of(&id)));
         }
         // Report the loss even if the peer has another fault. Heavy loss closes a path again and again, each time too

@@ -124,6 +124,7 @@ fn checkpoint_job(control: Arc<Control>) -> JobWork {
 
 fn check_paths(control: &Control) {
     control.check_unheard();
+    control.announce_underlay();
     control.update_reachability();
     control.log_handshakes();
 }

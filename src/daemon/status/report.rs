@@ -37,6 +37,7 @@ impl Control {
                 .chain(self.missing_ipv4_note())
                 .chain(self.cpu_shortage.note())
                 .chain(self.lost_bridge_notes())
+                .chain(self.protection_notes())
                 .chain(self.edge.other_family_notes())
                 .chain(self.hidden_clients_note())
                 .chain(docker_notes)

@@ -61,7 +61,7 @@ impl HiddenHosts {
     /// Whether this host or the one with this VTEP is hidden. Plain VXLAN proves its sender by the source address
     /// alone, which NAT changes and shares, so everything between the two takes their link.
     #[inline]
-    pub fn seals_all_to(&self, vtep: IpAddr) -> bool {
+    pub fn has_nat_towards(&self, vtep: IpAddr) -> bool {
         self.is_own || (is_in_name_range(vtep) && self.names.contains(&vtep))
     }
 

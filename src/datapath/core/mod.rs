@@ -15,6 +15,7 @@
 //! | [`policy`] | rules: which connections a container may begin and accept |
 //! | [`seal`] | encryption: Noise handshakes, keys, sealed frames, replay |
 //! | [`hidden`] | which hosts are behind NAT, and what their links add to a datagram |
+//! | [`peer_guard`] | whether a plain frame has the tag of its sender |
 //! | [`pmtu`] | path MTU discovery |
 //! | [`probe`] | what a TAP has seen of the connections of `vxmesh explain` |
 //! | [`stand_in`] | what a container sees of clients whose address family it lacks |
@@ -38,6 +39,7 @@ pub mod keys;
 pub mod limits;
 mod named;
 pub mod node_id;
+pub mod peer_guard;
 pub mod plan;
 pub mod pmtu;
 pub mod policy;

@@ -11,6 +11,9 @@ impl Release {
     /// its predecessor, and deletes the code that only earlier programs need.
     pub const OLDEST_SUPPORTED: Release = Release(0, 10);
 
+    /// The first release that seals frames across the internet, and tags plain ones.
+    pub const WITH_PEER_GUARDS: Release = Release(0, 11);
+
     /// Parses a version such as `0.2.0`. Anything unparsable counts as 0.1.
     pub fn of(program: &str) -> Release {
         let mut numbers = program.split('.').map_while(|part| part.parse().ok());

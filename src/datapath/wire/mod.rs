@@ -25,6 +25,7 @@
 //! | [`frame`] | one Ethernet frame, parsed once into a [`frame::View`] | IEEE 802.3, RFC 791, 8200 |
 //! | [`protocol`] | transport protocols, by name | – |
 //! | [`vxlan`] | the VXLAN header | RFC 7348 |
+//! | `pair_tag` | two members' secret in that header's reserved bits | – |
 //! | [`sealed`] | encrypted frames, and other datagrams on the VXLAN port | – |
 //! | [`verify`] | frames with which `network verify` checks an encrypted network | – |
 //! | [`vnet`] | the virtio-net header in front of a frame on a TAP | virtio 1.2, 5.1.6 |
@@ -60,6 +61,8 @@ pub mod http_proxy;
 pub mod mac;
 pub mod mss;
 pub mod nat;
+#[doc(hidden)]
+pub mod pair_tag;
 pub mod partial;
 pub mod pcapng;
 pub mod protocol;

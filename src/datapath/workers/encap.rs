@@ -136,7 +136,11 @@ fn finish(
 ) -> Result<Option<SealedRoute>, DropReason> {
     match layout {
         None => {
-            datagram[..vxlan::LEN].copy_from_slice(&vxlan::header(tunnel.vni));
+            let header = match tunnel.encap {
+                Encap::Tagged(tag) => tag.header(tunnel.vni),
+                _ => vxlan::header(tunnel.vni),
+            };
+            datagram[..vxlan::LEN].copy_from_slice(&header);
             Ok(None)
         }
         Some(layout) => sessions.seal(now, (layout, tunnel.shard), tunnel.vni, datagram).map(Some),

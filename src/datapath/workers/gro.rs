@@ -100,7 +100,7 @@ impl Gro {
         let Some(i) = self.last else { return 0 };
         let OpenGroFlow { view, flow, pieces, .. } = &mut self.open[i];
 
-        // An equal VXLAN header means the same VNI, for which the sender has been checked already.
+        // An equal VXLAN header means the same VNI and tag, for which the sender has been checked already.
         let header = memory[rest.start - size..].first_chunk::<{ vxlan::LEN }>();
 
         // Nothing is copied: `pieces` collects the places of the payloads in `memory`.

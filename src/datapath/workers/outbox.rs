@@ -636,7 +636,7 @@ impl<'a> OutFrame<'a> {
     }
 
     fn tunnel(&self, plan: &Plan, vtep: IpAddr) -> TunnelKey {
-        TunnelKey { vni: self.vni, encap: self.encap.towards(plan, vtep), vtep, shard: self.shard }
+        TunnelKey { vni: self.vni, encap: self.encap.towards(plan, self.vni, vtep), vtep, shard: self.shard }
     }
 }
 
@@ -669,7 +669,7 @@ fn check_encryption(
                 counters.count_sealed(shard, frames);
             }
         }
-        Encap::Plain => {
+        Encap::Plain | Encap::Tagged(_) => {
             // Take the VNI from the bytes that would leave, and not from `tunnel`, so that the check is independent.
             // Only an encrypted network has these counters.
             let first = datagrams.bytes(written.range.clone());

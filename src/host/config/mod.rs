@@ -35,6 +35,9 @@ pub use settings::{CipherSetting, DaemonSettings, LogFormat, LogLevel, OffloadMo
 pub(crate) use settings::{address, destination, host};
 pub use workers::WorkerCount;
 
+/// They are announced to the cluster, in one entry.
+const MAX_TRUSTED_SUBNETS: usize = 128;
+
 pub(crate) const DEFAULT_CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
 
 pub(crate) const DEFAULT_DATA_DIR: &str = "/var/lib/vxmesh";
@@ -106,6 +109,8 @@ pub struct DaemonOptions {
     pub dns: Vec<IpAddr>,
     /// The allowed ciphers for encrypted networks.
     pub cipher: CipherSetting,
+    /// The subnets whose members get standard VXLAN, if they list this host too.
+    pub trusted_underlay: Vec<IpNet>,
     /// Destinations that containers may reach although they are refused by default.
     pub allow_egress: Vec<IpNet>,
     /// Servers towards which containers keep source ports below 1024.
@@ -176,6 +181,14 @@ impl DaemonSettings {
         let gossip_port = self.gossip_port.unwrap_or(default_gossip_port);
         check_ports(data_port, gossip_port)?;
 
+        let trusted_underlay = self.trusted_underlay.unwrap_or_default();
+        if trusted_underlay.len() > MAX_TRUSTED_SUBNETS {
+            return Err(Error::invalid(format!(
+                "trusted-underlay has {} subnets, but the limit is {MAX_TRUSTED_SUBNETS}: list wider ones",
+                trusted_underlay.len()
+            )));
+        }
+
         let behind_nat = self.behind_nat.unwrap_or_default();
         if behind_nat {
             check_unset_behind_nat("advertise", self.advertise.as_deref())?;
@@ -207,6 +220,7 @@ impl DaemonSettings {
             advertise: self.advertise,
             listen: self.listen,
             behind_nat,
+            trusted_underlay,
             intermittent: self.intermittent.unwrap_or_default(),
             data_port,
             gossip_port,

@@ -80,6 +80,11 @@ pub struct DaemonSettings {
     /// The cipher for encrypted networks; auto picks the fastest [default: auto]
     #[arg(long, value_enum, value_name = "CIPHER")]
     pub cipher: Option<CipherSetting>,
+    /// Use standard VXLAN, without encryption or tags, with members in this subnet that list this host too. Encrypted
+    /// networks and hosts behind NAT are not affected (repeatable)
+    #[arg(long, value_name = "CIDR", value_parser = destination)]
+    #[serde(default, deserialize_with = "destinations")]
+    pub trusted_underlay: Option<Vec<IpNet>>,
     /// Let containers reach this address or subnet; host, link-local and cloud metadata addresses are blocked by
     /// default (repeatable)
     #[arg(long, value_name = "CIDR", value_parser = destination)]
@@ -163,6 +168,7 @@ impl DaemonSettings {
             busy_poll: self.busy_poll.or(below.busy_poll),
             dns: self.dns.or(below.dns),
             cipher: self.cipher.or(below.cipher),
+            trusted_underlay: self.trusted_underlay.or(below.trusted_underlay),
             allow_egress: self.allow_egress.or(below.allow_egress),
             allow_privileged_ports: self.allow_privileged_ports.or(below.allow_privileged_ports),
             docker: self.docker.or(below.docker),

@@ -8,11 +8,12 @@ use serde_json::Value;
 use vxmesh::api::{NodeState, Service};
 
 use super::lab::{
-    Connection, Member, VNI, expect_drops, expect_icmp_error, hosts, listen, member, reaches, receive, udp_socket,
+    Connection, Member, expect_drops, expect_icmp_error, hosts, listen, member, reaches, receive, udp_socket,
 };
-use support::frames::{BROADCAST, IPV4, Mac, UDP, ethernet, ipv4, udp, vxlan};
+use support::frames::{BROADCAST, IPV4, Mac, UDP, ethernet, ipv4, udp};
 use support::host::Host;
 use support::lab::Pair;
+use support::on_wire::OnWire;
 use support::raw::PacketSocket;
 use support::slow_disk::Disk;
 use support::{SHORT_WAIT, root, tool, wait_until};
@@ -425,8 +426,9 @@ fn a_captured_member_gets_no_frame_past_a_rule_of_the_receiving_host() {
     let (db, api) = (member((a, b), "db", "--publish 8080:80/udp"), member((a, b), "api", ""));
     let own = member((b, a), "own", "");
     a.ok(&format!("policy allow --ingress {} {} {}:81", db.name, api.name, own.name));
+    let header = OnWire::between(b, &own.ns, (&api.ns, api.v4)).tagged_header();
     let (ear, wire) = (PacketSocket::open(&db.ns, "eth0"), udp_socket(&b.ns, (b.vtep, 0)));
-    let send = |frame: Vec<u8>| _ = wire.send_to(&vxlan(0x08, VNI, &frame), (a.vtep, 4789)).unwrap();
+    let send = |frame: Vec<u8>| _ = wire.send_to(&[&header[..], &frame].concat(), (a.vtep, 4789)).unwrap();
     let datagram = |source, port, payload| ipv4(source, v4(&db), UDP, &udp(7777, port, payload));
     wait_until("what is allowed arrives", || {
         send(ethernet(db.mac, own.mac, IPV4, &datagram(v4(&own), 81, b"allowed")));

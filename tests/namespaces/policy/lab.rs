@@ -11,7 +11,7 @@ use support::lab::{Family, Pair, attach_known};
 use support::netns::Netns;
 use support::{SHORT_WAIT, resumed, wait_until};
 
-pub(super) const VNI: u32 = 5000;
+const VNI: u32 = 5000;
 
 /// The first host has several workers, and the second has one. Their network is `red`.
 pub(super) fn hosts(options: &str) -> Pair {

@@ -6,15 +6,15 @@ use vxmesh::api::Endpoint;
 
 use support::cluster::wait_down;
 use support::fabric::Fabric;
-use support::frames::{IPV4, Mac, UDP, ethernet, ipv4, udp, vxlan};
+use support::frames::{IPV4, Mac, UDP, ethernet, ipv4, udp};
 use support::host::Host;
 use support::lab::{attach_known, wait_network};
 use support::netns::Netns;
+use support::on_wire::OnWire;
 use support::raw::PacketSocket;
 use support::{root, wait_until};
 
 const VNI: u32 = 5000;
-const I_FLAG: u8 = 0x08;
 const OURS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
 const OWN: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 78);
 const ANOTHER: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 79);
@@ -37,6 +37,8 @@ fn mac(ip: Ipv4Addr) -> Mac {
 struct ClusterWithHostileMember {
     host: Host,
     member: UdpSocket,
+    /// With the tag that the second member has for the host.
+    header: [u8; 8],
     foreign: UdpSocket,
     ear: PacketSocket,
     others: [Host; 2],
@@ -56,9 +58,10 @@ fn lab() -> ClusterWithHostileMember {
     host.ok(&format!("vtep add red {}", Fabric::vtep(FOREIGN)));
     let member = second.ns.enter(|| UdpSocket::bind((second.vtep, 0)).unwrap());
     let foreign = far.enter(|| UdpSocket::bind((Fabric::vtep(FOREIGN), 0)).unwrap());
+    let header = OnWire::between(&second, &own, (&ours, OURS.into())).tagged_header();
     let ear = PacketSocket::open(&ours, "eth0");
     let rest = (vec![ours, own, another, far], fabric);
-    ClusterWithHostileMember { host, member, foreign, ear, others: [second, third], _rest: rest }
+    ClusterWithHostileMember { host, member, header, foreign, ear, others: [second, third], _rest: rest }
 }
 
 impl ClusterWithHostileMember {
@@ -66,7 +69,8 @@ impl ClusterWithHostileMember {
     fn send(&self, from: &UdpSocket, src: Mac, source: Ipv4Addr, payload: &[u8]) {
         let packet = ipv4(source, OURS, UDP, &udp(7777, 5555, payload));
         let frame = ethernet(mac(OURS), src, IPV4, &packet);
-        from.send_to(&vxlan(I_FLAG, VNI, &frame), (self.host.vtep, 4789)).unwrap();
+        // The foreign VTEP's reserved bits are ignored.
+        from.send_to(&[&self.header[..], &frame].concat(), (self.host.vtep, 4789)).unwrap();
     }
 
     fn takes(&self, src: Mac, payload: &[u8]) {

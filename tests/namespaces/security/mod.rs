@@ -6,4 +6,5 @@ mod hostile_container;
 mod hostile_member;
 mod hostile_wire;
 mod neighbours;
+mod pair_tags;
 mod root_helper;

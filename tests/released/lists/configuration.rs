@@ -55,6 +55,7 @@ const KEYS: &[&str] = &[
     "join = [\"host-a\", \"host-b:7946\"]",
     "token-file = \"/etc/vxmesh/token\"",
     "forget-after = \"24h\"",
+    "trusted-underlay = [\"192.0.2.0/24\"]",
 ];
 
 fn load(dir: &Path, line: &str) -> Result<DaemonSettings, String> {
@@ -89,6 +90,7 @@ fn every_released_key_is_read() {
         busy_poll: Some(_),
         dns: Some(_),
         cipher: Some(_),
+        trusted_underlay: Some(_),
         allow_egress: Some(_),
         allow_privileged_ports: Some(_),
         docker: Some(_),

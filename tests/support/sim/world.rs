@@ -349,7 +349,7 @@ impl World {
         while let Some(output) = next(&mut self.hosts[host]) {
             match output {
                 ClusterOutput::Datagram { to, bytes } => self.send(host, to, bytes),
-                ClusterOutput::Probe { vtep, bytes } => {
+                ClusterOutput::Probe { vtep, bytes } | ClusterOutput::TaggedProbe { vtep, bytes } => {
                     let to = self.control_address_of(vtep);
                     if self.at(to).is_none_or(|target| !self.network.closed.contains(&(host, target))) {
                         self.send(host, to, bytes);

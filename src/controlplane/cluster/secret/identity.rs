@@ -6,6 +6,7 @@ use std::fmt;
 use ed25519_dalek::{Signer, SigningKey, VerifyingKey};
 use serde::Serialize;
 use vxmesh_datapath::core::keys::derive;
+use vxmesh_datapath::wire::pair_tag::PairTag;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
@@ -67,6 +68,12 @@ impl NodeIdentity {
     /// name.
     pub fn x25519_private(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.exchange.to_bytes())
+    }
+
+    /// The tag of plain frames between this node and the one with this X25519 key. No rotation of keys changes it.
+    pub(crate) fn pair_tag(&self, peer: [u8; 32]) -> PairTag {
+        let shared = self.exchange.diffie_hellman(&PublicKey::from(peer));
+        PairTag::from_secret(&derive(shared.as_bytes(), "vxmesh pair tag"))
     }
 
     /// Returns the node's X25519 private key.

@@ -56,6 +56,8 @@ pub enum ClusterOutput {
         /// The bytes, sealed.
         bytes: Vec<u8>,
     },
+    /// As `Probe`, in a VXLAN datagram with the tag of the two hosts.
+    TaggedProbe { vtep: IpAddr, bytes: Vec<u8> },
     /// An answer to [`ClusterState::send_ping`](super::ClusterState::send_ping) with this nonce.
     Pong(u64),
     /// Send a request over a connection, and pass the response to

@@ -299,6 +299,11 @@ impl ClusterContext {
         self.outputs.extend(bytes.map(|bytes| ClusterOutput::Probe { vtep, bytes }));
     }
 
+    pub(super) fn send_tagged(&mut self, vtep: IpAddr, packet: &GossipPacket) {
+        let bytes = self.seal(packet);
+        self.outputs.extend(bytes.map(|bytes| ClusterOutput::TaggedProbe { vtep, bytes }));
+    }
+
     fn seal(&mut self, packet: &GossipPacket) -> Option<Vec<u8>> {
         if self.removed_by().is_some() || !self.takes_part {
             return None;

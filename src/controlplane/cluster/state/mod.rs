@@ -30,6 +30,7 @@
 //! | `decisions` | Paxos decisions: removals, and changes of voters |
 //! | `key_rotation` | rotation of keys, and the join token |
 //! | `own` | entries that this node writes: itself, networks, virtual IPs, ranges |
+//! | `underlay_profile` | what members say of their links, and whether frames to them are sealed or tagged |
 //! | `profile` | what members say of themselves: intermittent, or behind forwarded ports |
 //! | `extensions` | typed extensions |
 //! | `demand_sync` | anti-entropy for a command that waits for it |
@@ -100,6 +101,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 mod tombstones;
+mod underlay_profile;
 mod upkeep;
 mod vote;
 

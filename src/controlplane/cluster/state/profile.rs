@@ -13,10 +13,11 @@ impl ClusterState {
 
     /// Whether [`ClusterState::set_profile`] would write.
     pub fn is_profile_due(&self, profile: NodeProfile) -> bool {
-        self.profile_of(&self.me()) != profile
-            && self.local.takes_part
-            && !self.local.store_failed
-            && self.removed_by().is_none()
+        self.profile_of(&self.me()) != profile && self.may_describe_itself()
+    }
+
+    pub(super) fn may_describe_itself(&self) -> bool {
+        self.local.takes_part && !self.local.store_failed && self.removed_by().is_none()
     }
 
     /// Tells the others of this node's profile, if that is new and may be written now.

@@ -279,7 +279,7 @@ fn why_unreachable(why: PeerFault, node: &str) -> String {
     match why {
         PeerFault::Silent => format!("host {node} does not answer"),
         PeerFault::PathClosed => format!("traffic to or from host {node} is not getting through"),
-        PeerFault::NoSession => format!("there is no encrypted session with host {node}"),
+        PeerFault::NoSession | PeerFault::NoSessionAtAll => format!("there is no encrypted session with host {node}"),
     }
 }
 

@@ -45,7 +45,9 @@ impl DaemonShared {
 
 fn config(machine: &ClusterState, tables: &Tables, port: u16) -> SealConfig {
     let replica = machine.replica();
-    let wanted = wanted(tables, replica.members().filter_map(|id| Some(replica.node(&id)?.vtep)));
+    let mut wanted = wanted(tables, replica.members().filter_map(|id| Some(replica.node(&id)?.vtep)));
+    // Also without a common network: a new container's first packet must not wait for a handshake.
+    wanted.extend(tables.sealed_peers());
     let others = replica.others().filter(|id| machine.holds_its_vtep(id));
     let peers = others.filter_map(|node| {
         let vtep = replica.node(&node)?.vtep;

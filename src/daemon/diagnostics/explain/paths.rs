@@ -134,6 +134,11 @@ fn judge(
         return PathFinding { node, result: StepResult::Failed, found, problem: Some(problem) };
     }
 
+    if probed.is_some_and(|probed| probed.state.fault() == Some(PeerFault::NoSessionAtAll)) {
+        let found = format!("no encrypted session with {peer}");
+        return PathFinding { node, result: StepResult::Failed, found, problem: Some(codes::no_session(peer).what) };
+    }
+
     let problem = match probed {
         Some(ProbedPeer { state: PeerState::Lossy, path }) => Some(codes::path_lossy(peer, path.loss.percent).what),
         Some(ProbedPeer { path, .. }) if path.is_slow => Some(codes::path_slow(peer).what),

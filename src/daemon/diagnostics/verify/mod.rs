@@ -14,7 +14,10 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::Receiver;
+use vxmesh_controlplane::cluster::entry::NodeId;
+use vxmesh_controlplane::cluster::state::ClusterState;
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_datapath::core::release::Release;
 use vxmesh_datapath::core::stats::drops::DropReason;
 use vxmesh_datapath::wire::mac::Mac;
 use vxmesh_datapath::wire::verify::{self, Kind};
@@ -36,14 +39,17 @@ const MAX_MARK_PADDING: usize = 512;
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Control {
-    /// Verifies an encrypted network with each host, or one, that has endpoints on it.
+    /// Verifies the encryption of a network's frames with each host, or one, that has endpoints on it.
     pub fn verify(&self, reference: &str, request: &Verify) -> Result<Verification, Error> {
         self.require_root("capturing on the underlay", "run `network verify` on a host whose daemon runs as root")?;
         let (network, peers) = self.to_verify(reference, request.node.as_deref())?;
         let _alone = self.verifying.lock();
         let mut verification = Verification { network, passed: true, peers: Vec::new() };
         for (name, subject) in peers {
-            let checks = self.own.run(|| self.examine(&subject))?;
+            let checks = match &subject.obstacle {
+                Some(obstacle) => vec![check("frames are encrypted", false, obstacle.clone())],
+                None => self.own.run(|| self.examine(&subject))?,
+            };
             verification.passed &= checks.iter().all(|check| check.passed);
             verification.peers.push(PeerVerification { node: name, vtep: subject.to, checks });
         }
@@ -57,11 +63,6 @@ impl Control {
         let state = self.lock();
         let network = state.node.tables.network(reference)?;
         let name = network.name.clone();
-        if !network.encrypted() {
-            return Err(Error::conflict(format!(
-                "network {name} is not encrypted, so there is nothing to verify: create a network with --opt encrypted"
-            )));
-        }
 
         // The forwarding plan has only those networks on which this host has an endpoint.
         let plan = self.plan.load();
@@ -77,7 +78,8 @@ impl Control {
         for id in machine.replica().members().filter(|id| only.is_none_or(|only| only == *id)) {
             let Some(peer) = machine.replica().node(&id) else { continue };
             if planned.is_member(peer.vtep) {
-                let target = VerifyTarget { to: peer.vtep, vni: network.vni, router: planned.router_mac };
+                let obstacle = if network.encrypted() { None } else { obstacle_on_plain_network(machine, &id) };
+                let target = VerifyTarget { to: peer.vtep, vni: network.vni, router: planned.router_mac, obstacle };
                 peers.push((machine.name_of(&id), target));
             }
         }
@@ -142,6 +144,18 @@ struct VerifyTarget {
     to: IpAddr,
     vni: vxlan::Vni,
     router: Mac,
+    /// Why no test is run.
+    obstacle: Option<String>,
+}
+
+/// Why the frames of a network without `--opt encrypted` cannot be shown to reach a member encrypted.
+fn obstacle_on_plain_network(machine: &ClusterState, id: &NodeId) -> Option<String> {
+    let protection = cluster::protection::view(machine.protection_to(id)?);
+    if !protection.encrypted {
+        return Some(format!("no, because {}: create a network with --opt encrypted", protection.explanation));
+    }
+    let answers = machine.release_of(id) >= Release::WITH_PEER_GUARDS;
+    if answers { None } else { Some("yes, but that host answers the test only from 0.11 on: upgrade it".to_owned()) }
 }
 
 fn check(name: &str, passed: bool, found: String) -> Check {

@@ -72,7 +72,7 @@ impl CounterSample<'_> {
             Malformed | EtherType | BadOffload | GuardMac | GuardIp | GuardArp | GuardNd | GuardRa | Multicast
             | GatewayClosed | Egress | PortZero | VipTransport | StrayError | VxlanTruncated | VxlanFlags
             | UnknownVni | Stranger | OwnAddress | InnerMalformed | SpoofedMac | SpoofedIp | ClearOnEncrypted
-            | SealedOnPlain | SealedMalformed | SealedLane | SealedForged | SealedReplay | HandshakeForged
+            | WrongTag | SealedMalformed | SealedLane | SealedForged | SealedReplay | HandshakeForged
             | HandshakeStranger | HandshakeReplay | HostForwarded | Isolated | Policy => return None,
             // The destination does not exist, or no longer.
             NoEndpoint | UnknownNeighbour | UnknownUnicast | NoRoute | HostUnreachable | NoFlow | BackendGone

@@ -43,6 +43,7 @@ use super::collections::cow_map::CowMap;
 use super::collections::map::{self, SeededMap};
 use super::collections::ranked_map::RankedMap;
 use super::hidden::HiddenHosts;
+use super::peer_guard::PeerGuard;
 use super::policy::LanSubnets;
 use super::shard::ShardId;
 use super::stats::encryption::EncryptionCounters;
@@ -82,6 +83,8 @@ pub struct Plan {
     policy: Arc<PlannedPolicy>,
     /// `None` in a cluster of public hosts.
     hidden: Option<Arc<HiddenHosts>>,
+    guards: Arc<SeededMap<IpAddr, PeerGuard>>,
+    has_foreign_vteps: bool,
 }
 
 impl Plan {
@@ -99,10 +102,13 @@ impl Plan {
             partial_checksums: map::map(seed),
             policy: Arc::default(),
             hidden: None,
+            guards: Arc::new(map::map(seed)),
+            has_foreign_vteps: false,
         };
 
         for network in networks {
             plan.encrypted |= network.encrypted.is_some();
+            plan.has_foreign_vteps |= !network.foreign.is_empty();
             // `exit` is a network's egress configuration. The plan keeps the first one that it finds.
             plan.egress = plan.egress.or_else(|| network.exit.clone());
 
@@ -171,10 +177,28 @@ impl Plan {
         Plan { hidden: Some(hidden).filter(|hidden| hidden.is_own || !hidden.names.is_empty()), ..self }
     }
 
-    /// See [`HiddenHosts::seals_all_to`].
+    /// See [`HiddenHosts::has_nat_towards`].
     #[inline]
-    pub fn seals_all_to(&self, vtep: IpAddr) -> bool {
-        self.hidden.as_ref().is_some_and(|hidden| hidden.seals_all_to(vtep))
+    pub fn has_nat_towards(&self, vtep: IpAddr) -> bool {
+        self.hidden.as_ref().is_some_and(|hidden| hidden.has_nat_towards(vtep))
+    }
+
+    /// Says with which members plain frames are tagged, or sealed.
+    pub fn with_guards(self, guards: Arc<SeededMap<IpAddr, PeerGuard>>) -> Plan {
+        Plan { guards, ..self }
+    }
+
+    /// The guard of the member with this VTEP.
+    #[inline]
+    pub fn guard_of(&self, vtep: IpAddr) -> Option<&PeerGuard> {
+        self.guards.get(&vtep)
+    }
+
+    /// As [`Plan::guard_of`], for a network's frames. A foreign VTEP may have got the address of a member that is away.
+    #[inline]
+    pub(crate) fn guard_on(&self, vni: Vni, vtep: IpAddr) -> Option<&PeerGuard> {
+        let is_foreign = |network: &NetworkPlan| network.is_foreign(vtep) && !network.is_member(vtep);
+        self.guard_of(vtep).filter(|_| !(self.has_foreign_vteps && self.network(vni).is_some_and(is_foreign)))
     }
 
     /// The counters of an encrypted network. `None` for unencrypted and unknown ones.

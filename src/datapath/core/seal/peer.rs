@@ -67,7 +67,7 @@ pub struct SealPeer {
     pub vtep: IpAddr,
     /// The private address of a public peer behind forwarded ports. A hidden host tries it while the VTEP is silent.
     pub listen: Option<IpAddr>,
-    /// Whether a session is needed, because both hosts have endpoints on one encrypted network, or one is hidden.
+    /// Whether a session is needed, because both hosts have endpoints on one encrypted network, or seal all frames.
     pub wanted: bool,
 }
 

@@ -139,10 +139,10 @@ reasons! {
     /// `network verify` probes that exceed their rate limit.
     VerifyRate = "verify-rate",
     // Sealed datagrams and handshakes.
-    /// A plaintext frame on an encrypted network, or from or to a host behind NAT.
+    /// A plaintext frame on an encrypted network, or from a member with which all frames are encrypted.
     ClearOnEncrypted = "clear-on-encrypted",
-    /// An encrypted frame on an unencrypted network.
-    SealedOnPlain = "sealed-on-plain",
+    /// A plain frame from a member's address without the secret tag of the two hosts. It may be forged.
+    WrongTag = "wrong-tag",
     /// A datagram whose type or length does not match VXLAN, an encrypted frame or a handshake.
     SealedMalformed = "sealed-malformed",
     /// An encrypted datagram for an unknown or discarded session.

@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 
 use crate::core::plan::{NetworkPlan, Plan};
+use crate::core::stats::drops::DropReason;
+use crate::wire::pair_tag::PairTag;
 use crate::wire::vxlan::Vni;
 
 /// A VTEP that may send frames of a network. The admission holds for all datagrams of the VTEP on
@@ -21,7 +23,10 @@ pub struct VtepAdmission<'a> {
 /// How a frame crosses the underlay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encap {
+    /// Standard VXLAN, whose sender only its source address tells.
     Plain,
+    /// VXLAN with a secret of two members, which only those can forge who read the underlay.
+    Tagged(PairTag),
     /// Encrypted and authenticated: the sender is certain.
     Sealed,
 }
@@ -42,15 +47,39 @@ impl<'a> VtepAdmission<'a> {
 }
 
 impl Encap {
-    /// The encapsulation between this host and a VTEP, on a network that has this one.
+    /// The encapsulation between this host and a VTEP, on the network `vni`, which has this one.
     #[inline]
-    pub(crate) fn towards(self, plan: &Plan, vtep: IpAddr) -> Encap {
-        if plan.seals_all_to(vtep) { Encap::Sealed } else { self }
+    pub(crate) fn towards(self, plan: &Plan, vni: Vni, vtep: IpAddr) -> Encap {
+        if self == Encap::Sealed || plan.has_nat_towards(vtep) {
+            return Encap::Sealed;
+        }
+        match plan.guard_on(vni, vtep) {
+            Some(guard) if guard.seals_all => Encap::Sealed,
+            Some(guard) => Encap::Tagged(guard.lock.tag()),
+            None => Encap::Plain,
+        }
+    }
+
+    /// Checks that a frame of `network` may come from `vtep` in this encapsulation. A sealed one always may: its sender
+    /// may know of a reason that has yet to arrive here.
+    #[inline]
+    pub(super) fn check(self, plan: &Plan, network: &NetworkPlan, vtep: IpAddr) -> Result<(), DropReason> {
+        let tag = match self {
+            Encap::Sealed => return Ok(()),
+            Encap::Tagged(tag) => Some(tag),
+            Encap::Plain => None,
+        };
+        match network.encap().towards(plan, network.vni, vtep) {
+            Encap::Sealed => Err(DropReason::ClearOnEncrypted),
+            Encap::Tagged(_) => plan.guard_of(vtep).ok_or(DropReason::WrongTag)?.lock.check(tag),
+            // RFC 7348 asks a receiver to ignore the reserved bits.
+            Encap::Plain => Ok(()),
+        }
     }
 }
 
 impl NetworkPlan {
-    /// How the network's frames cross the underlay between public hosts.
+    /// How the network's frames cross the underlay at least.
     pub(crate) fn encap(&self) -> Encap {
         if self.encrypted.is_some() { Encap::Sealed } else { Encap::Plain }
     }

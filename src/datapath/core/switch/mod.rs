@@ -255,11 +255,7 @@ impl Switch {
             return Err(DropReason::OwnAddress);
         }
         let network = plan.network(vni).ok_or(DropReason::UnknownVni)?;
-        match (encap, network.encap().towards(plan, vtep)) {
-            (Encap::Plain, Encap::Sealed) => return Err(DropReason::ClearOnEncrypted),
-            (Encap::Sealed, Encap::Plain) => return Err(DropReason::SealedOnPlain),
-            _ => {}
-        }
+        encap.check(plan, network, vtep)?;
         let foreign = network.is_foreign(vtep);
         if !foreign && !network.is_member(vtep) && !network.is_ingress_vtep(vtep) {
             return Err(DropReason::Stranger);
@@ -281,7 +277,7 @@ impl Switch {
         frame: &mut [u8],
         view: &View,
     ) -> FrameVerdict {
-        let VtepAdmission { network, vtep, foreign, mtu, .. } = admission;
+        let VtepAdmission { network, vtep, foreign, mtu, encap } = admission;
         let from = ForwardTarget::Vtep(vtep);
         let arrival = FrameContext { plan, network, now, from, view, offload: &Offload::NONE };
 
@@ -290,7 +286,9 @@ impl Switch {
             return FrameVerdict::Common;
         }
         // The probes of `network verify` are for the switch itself, not for a container.
-        if let Some(verdict) = self.inside.verify(arrival, frame) {
+        if encap == Encap::Sealed
+            && let Some(verdict) = self.inside.verify(arrival, frame)
+        {
             return verdict;
         }
 

@@ -1,5 +1,5 @@
-//! Answers frames of `vxmesh network verify`. With them, a host checks that an encrypted network
-//! really is encrypted: the other host sends each frame back, sealed.
+//! Answers frames of `vxmesh network verify`. With them, a host checks that a network's frames
+//! really are encrypted: the other host sends each frame back, sealed.
 
 use super::arrival::{FrameContext, FrameVerdict};
 use super::overlay::OverlayState;
@@ -7,11 +7,10 @@ use crate::core::stats::drops::DropReason;
 use crate::wire::verify::{Kind, frame, parse};
 
 impl OverlayState {
-    /// Handles a frame of `network verify`. `None` for all other frames.
+    /// Handles a sealed frame of `network verify`. `None` for all other frames.
     #[inline]
     pub(super) fn verify(&mut self, arrival: FrameContext, bytes: &[u8]) -> Option<FrameVerdict> {
         let FrameContext { network, view, .. } = arrival;
-        network.encrypted.as_ref()?;
         match parse(network.router_mac, view, bytes)? {
             (Kind::Reply, _) => Some(FrameVerdict::Verified),
             // The rate limit is shared with ICMP errors.

@@ -18,6 +18,7 @@ use crate::core::stats::traffic::TrafficVolume;
 use crate::core::switch::{Encap, FrameVerdict, Switch, VtepAdmission};
 use crate::wire::ecn::{self, Ecn};
 use crate::wire::frame::View;
+use crate::wire::pair_tag::{self, PairTag};
 use crate::wire::partial::adopt;
 use crate::wire::vnet::Offload;
 use crate::wire::{sealed, vxlan};
@@ -106,7 +107,7 @@ impl ShardForwarder {
             let datagram = rest.start..rest.end.min(rest.start + size);
             rest.start = datagram.end;
 
-            let (tunnel, frame) = match self.decapsulate(now, (source, ecn), datagram) {
+            let (tunnel, frame) = match self.decapsulate(plan, now, (source, ecn), datagram) {
                 Ok(Some(decapsulated)) => decapsulated,
                 // The datagram was a handshake or a probe, or has been passed on for decryption elsewhere.
                 Ok(None) => continue,
@@ -148,7 +149,7 @@ impl ShardForwarder {
         size: usize,
     ) -> usize {
         let Some(network) = admitted.map(|admission| admission.network()) else { return 0 };
-        let is_plain = tunnel.encap == Encap::Plain && network.encrypted.is_none();
+        let is_plain = tunnel.encap != Encap::Sealed && network.encrypted.is_none();
         if !is_plain || rest.len() < size || self.fair.is_limiting() {
             return 0;
         }
@@ -325,7 +326,13 @@ impl ShardForwarder {
 
     /// Removes the outer headers, and returns the frame's place. `None` if the datagram was a handshake or a probe, or
     /// if another shard must decrypt it.
-    fn decapsulate(&mut self, now: Now, (source, ecn): (SocketAddr, Ecn), range: Range<usize>) -> Decapsulated {
+    fn decapsulate(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        (source, ecn): (SocketAddr, Ecn),
+        range: Range<usize>,
+    ) -> Decapsulated {
         let datagram = &mut self.inbox.memory[range.clone()];
         let shard = self.shard;
         if !sealed::is_sealed(datagram) {
@@ -333,7 +340,18 @@ impl ShardForwarder {
                 vxlan::Error::Truncated => DropReason::VxlanTruncated,
                 vxlan::Error::NoVni => DropReason::VxlanFlags,
             })?;
-            let tunnel = TunnelKey { vtep: source.ip(), vni, encap: Encap::Plain, shard };
+            let tag = PairTag::read(datagram);
+            if let Some(probe) = pair_tag::probe_payload(datagram) {
+                // The probe asks whether the tag arrives unchanged. It proves its sender by itself.
+                if plan.guard_of(source.ip()).is_some_and(|guard| tag != Some(guard.lock.tag())) {
+                    return Err(DropReason::WrongTag);
+                }
+                self.probes.push(probe.to_vec());
+                return Ok(None);
+            }
+
+            // The tag is part of the tunnel's key, so a cached admission covers no datagram with another one.
+            let tunnel = TunnelKey { vtep: source.ip(), vni, encap: tag.map_or(Encap::Plain, Encap::Tagged), shard };
             return Ok(Some((tunnel, range.start + vxlan::LEN..range.end)));
         }
         self.open_sealed(now, (LinkPath::Direct(source), ecn), range)
@@ -362,7 +380,7 @@ fn unicast_offload(network: &NetworkPlan, frame: &mut [u8], view: &View, hint: O
 fn count_delivery(network: &NetworkPlan, tunnel: TunnelKey, len: usize) -> Result<(), DropReason> {
     let TunnelKey { encap, shard, .. } = tunnel;
     match (&network.encrypted, encap) {
-        (Some(counters), Encap::Plain) => {
+        (Some(counters), Encap::Plain | Encap::Tagged(_)) => {
             counters.count_clear_accepted(shard, 1);
             return Err(DropReason::ClearOnEncrypted);
         }

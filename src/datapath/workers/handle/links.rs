@@ -18,7 +18,7 @@ impl Dataplane {
     /// [`Dataplane::probes`] brings those of other hosts.
     pub fn send_in_link(&self, vtep: IpAddr, datagram: &[u8], is_probe: bool) -> bool {
         let takes_link =
-            self.shared.plan.load().seals_all_to(vtep) || is_probe && self.shared.keyring.load().is_translated(vtep);
+            self.shared.plan.load().has_nat_towards(vtep) || is_probe && self.shared.keyring.load().is_translated(vtep);
         if takes_link {
             // A datagram that finds the queue full is lost.
             let _ = self.shared.gossip.push(LinkGossip { vtep, datagram: datagram.to_vec(), is_probe });

@@ -19,6 +19,8 @@ const DEFAULT_UNDERLAY_MTU: u16 = 1500;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostUnderlay {
     pub vtep: IpAddr,
+    /// The prefix length that the interface has for it.
+    pub prefix_len: Option<u8>,
     /// The interface's name. Empty if the host has not had the VTEP since the daemon's start.
     pub interface: String,
     /// The MTU towards other hosts, in bytes.
@@ -31,7 +33,7 @@ pub struct HostUnderlay {
 impl HostUnderlay {
     /// An underlay that the host does not have at present.
     pub(crate) fn absent(vtep: IpAddr, mtu: u16) -> HostUnderlay {
-        HostUnderlay { vtep, interface: String::new(), mtu, floating: Vec::new() }
+        HostUnderlay { vtep, prefix_len: None, interface: String::new(), mtu, floating: Vec::new() }
     }
 
     /// What a daemon starts with while the host has no address to advertise. Other hosts know the last address, and
@@ -177,6 +179,7 @@ impl InterfaceSnapshot {
         let floating = self.addresses.iter().filter(|address| self.is_floating_address(address, selection));
         Ok(HostUnderlay {
             vtep,
+            prefix_len: Some(address.net.prefix_len()),
             interface: link.name.clone(),
             mtu: u16::try_from(mtu).unwrap_or(u16::MAX),
             floating: floating.map(|address| address.net.addr()).collect(),

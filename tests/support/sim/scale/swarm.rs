@@ -226,7 +226,9 @@ impl Swarm {
             let delay = self.network.delay(&mut self.dice);
             match output {
                 ClusterOutput::Datagram { to, bytes } => self.send(host, to.ip(), delay, bytes),
-                ClusterOutput::Probe { vtep, bytes } => self.send(host, vtep, delay, bytes),
+                ClusterOutput::Probe { vtep, bytes } | ClusterOutput::TaggedProbe { vtep, bytes } => {
+                    self.send(host, vtep, delay, bytes)
+                }
                 ClusterOutput::Call { id: call, at, request, .. } => match self.reach(host, at.ip()) {
                     Some(to) => {
                         self.count_message(host, to, encoded_len(&request));

@@ -115,6 +115,7 @@ export interface Host {
   version: string;
   endpoints: number;
   path?: { relay?: string };
+  protection?: { encrypted: boolean; explanation: string };
   data?: { round_trip: number | null; silent: number | null; arrives: boolean } | null;
   loss?: { percent: number; lasting: boolean };
 }

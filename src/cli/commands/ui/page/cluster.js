@@ -44,6 +44,13 @@ function pathCells({ this: isHere, state, path, data, loss }) {
   ];
 }
 
+/** What becomes of the frames of unencrypted networks on the way to a host.
+ * @param {Host} host */
+function framesCell({ protection }) {
+  if (!protection) return span("quiet", "–");
+  return html("span", { title: protection.explanation }, protection.encrypted ? "encrypted" : "plain");
+}
+
 /** A host that did not answer has the problems that the others report about it.
  * @param {HostStatus | undefined} status */
 function problemsCell(status) {
@@ -61,6 +68,7 @@ function hostList({ nodes, status }, model, view) {
       html("a", { href: href(view, { filter: host.name }) }, own?.label ?? host.name),
       stateCell(host),
       host.behind_nat ? "behind NAT" : host.vtep,
+      framesCell(host),
       ...pathCells(host),
       host.version,
       // Of a host that does not answer, only the endpoints are known. Containers have only their host's name.
@@ -77,6 +85,7 @@ function hostList({ nodes, status }, model, view) {
       ["Name", "first"],
       ["State", ""],
       ["Address", "extra"],
+      ["Frames", "word extra"],
       ["Path", "word"],
       ["Round trip", "number"],
       ["Loss", "number extra"],

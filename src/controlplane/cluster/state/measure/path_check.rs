@@ -32,12 +32,14 @@ pub enum ProbeDirection {
     Back,
     /// The data port, there and back, as a connection's frames.
     Echo,
+    /// As `Data`, in a VXLAN datagram with the pair's tag.
+    Tagged,
 }
 
 impl ProbeDirection {
     /// Whether the probe takes the data port, and whether its answer does.
     pub(super) fn takes_data_port(self) -> [bool; 2] {
-        [matches!(self, Self::Data | Self::Echo), matches!(self, Self::Back | Self::Echo)]
+        [matches!(self, Self::Data | Self::Echo | Self::Tagged), matches!(self, Self::Back | Self::Echo)]
     }
 }
 

@@ -26,7 +26,9 @@ use super::loss::{
 use super::path_check::{DataPathState, DirectionCheck, PathCheck, ProbeDirection};
 use super::queueing::{QueueingDetector, RaisedRtt};
 use super::rtt::PROBE_TIMEOUT;
+use super::tag_check::{TAGGED_PROBES_PER_ROUND, TagCheck, TagProbes};
 use crate::cluster::entry::{EntryKey, NodeId};
+use crate::cluster::protection::PathProtection;
 use crate::cluster::secret::envelope;
 use crate::cluster::state::idle::IDLE_CHECK_INTERVAL;
 use crate::cluster::state::{ClusterContext, ClusterOutput, GossipPacket};
@@ -104,6 +106,8 @@ pub(in crate::cluster::state) struct PathProbes {
     timings: BTreeMap<NodeId, PathTiming>,
     /// The suspected paths. All others count as open.
     checks: BTreeMap<NodeId, PathCheck>,
+    /// The paths whose frames are tagged, or would be if tags passed.
+    tag_checks: BTreeMap<NodeId, TagCheck>,
     /// The paths that have lost probes lately.
     meters: BTreeMap<NodeId, LossMeter>,
     loss_pauses: BTreeMap<NodeId, LossPause>,
@@ -133,6 +137,7 @@ impl PathProbes {
             last_idle_check: now,
             timings: BTreeMap::new(),
             checks: BTreeMap::new(),
+            tag_checks: BTreeMap::new(),
             meters: BTreeMap::new(),
             loss_pauses: BTreeMap::new(),
             reported_losses: BTreeMap::new(),
@@ -157,6 +162,7 @@ impl PathProbes {
         }
         if self.next_check.is_some_and(|at| at <= now) {
             self.watch(local, now);
+            self.check_tags(local, now);
         }
 
         let ended: Vec<_> = self.checks.extract_if(.., |_, check| check.round_end <= now).collect();
@@ -394,6 +400,11 @@ impl PathProbes {
             if let Some(check) = self.checks.get_mut(&by) {
                 check.answered(direction);
             }
+            match self.tag_checks.get_mut(&by) {
+                Some(check) if direction == ProbeDirection::Tagged => check.on_tagged_answer(now),
+                Some(check) => check.on_ordinary_answer(now, nonce),
+                None => {}
+            }
         }
 
         // The path from that member to this host may be closed, so check it.
@@ -471,6 +482,7 @@ impl PathProbes {
         let probed = self.probed.iter().filter(|(_, vtep)| vteps.contains(vtep));
         for id in probed.map(|(id, _)| *id).take(MAX_TRIGGERED_PATH_CHECKS).collect::<Vec<_>>() {
             self.prober.check(now, id);
+            self.tag_checks.entry(id).and_modify(TagCheck::hurry);
             self.suspect(local, now, id, PathCheck::default());
         }
         self.drain_prober(local, now);
@@ -544,6 +556,38 @@ impl PathProbes {
         }
     }
 
+    /// Sends the probes that find out whether tagged frames pass.
+    fn check_tags(&mut self, local: &mut ClusterContext, now: Now) {
+        let mut paths = local.protections(self.probed.keys().copied());
+        paths.retain(|(_, protection)| protection.is_tagged() || *protection == PathProtection::TagsBlocked);
+        let mut earlier = std::mem::take(&mut self.tag_checks);
+        let interval = self.idle_check_interval();
+
+        for (id, _) in paths {
+            let mut check = earlier.remove(&id).unwrap_or_default();
+            // While the data port itself is in doubt, a lost probe says nothing of its tag.
+            let is_open = self.is_checkable(local, &id) && self.checks.get(&id).is_none_or(|it| !it.outbound.fails());
+            match if is_open { check.next_probes(now, interval) } else { None } {
+                Some(TagProbes::One) => _ = self.ping(local, now, &id, ProbeDirection::Tagged, 0),
+                Some(TagProbes::RoundWithWitness) => {
+                    for _ in 0..TAGGED_PROBES_PER_ROUND {
+                        self.ping(local, now, &id, ProbeDirection::Tagged, 0);
+                    }
+                    if let Some(nonce) = self.ping(local, now, &id, ProbeDirection::Data, 0) {
+                        check.set_witness(nonce);
+                    }
+                }
+                None => {}
+            }
+            self.tag_checks.insert(id, check);
+        }
+    }
+
+    /// `None` if no probe has told since this daemon's start.
+    pub(in crate::cluster::state) fn are_tags_blocked(&self, id: &NodeId) -> Option<bool> {
+        self.tag_checks.get(id)?.is_blocked
+    }
+
     /// Whether a path is being checked, or has lost probes lately. Short probes would miss a bad cable's loss.
     fn is_suspect(&self, now: Now, id: &NodeId) -> bool {
         let metered = self.timings.get(id).and_then(|timing| timing.metered);
@@ -559,9 +603,13 @@ impl PathProbes {
         let unchecked = self.prober.size_unchecked_since(id).map_or(Duration::ZERO, |since| now.saturating_sub(since));
         // The last full-size probe was sent one turn before the first short one.
         let since_full_size = unchecked + between_turns;
+        since_full_size + between_turns > self.idle_check_interval()
+    }
 
+    /// The time between two full-size probes of an idle path, and between two tagged probes of any path.
+    fn idle_check_interval(&self) -> Duration {
         let interval = IDLE_MTU_CHECK_INTERVAL_PER_PATH * self.probed.len() as u32;
-        since_full_size + between_turns > interval.clamp(MIN_IDLE_MTU_CHECK_INTERVAL, MAX_IDLE_MTU_CHECK_INTERVAL)
+        interval.clamp(MIN_IDLE_MTU_CHECK_INTERVAL, MAX_IDLE_MTU_CHECK_INTERVAL)
     }
 
     pub(in crate::cluster::state) fn raised_rtt(&self, id: &NodeId) -> Option<RaisedRtt> {
@@ -619,6 +667,7 @@ fn send_probe(local: &mut ClusterContext, (to, vtep): (&NodeId, IpAddr), ports: 
     let packet = GossipPacket::probe(nonce, back, max_plaintext_len(vtep, size).saturating_sub(around));
     match local.replica.node(to) {
         Some(node) if !by_data_port => local.send(node.control, &packet),
+        _ if ports == ProbeDirection::Tagged => local.send_tagged(vtep, &packet),
         _ => local.send_by_data_port(vtep, &packet),
     }
 }

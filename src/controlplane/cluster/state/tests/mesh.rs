@@ -131,7 +131,7 @@ impl Mesh {
                     self.hosts[to].datagram(self.now, &mut bytes.clone());
                 }
             }
-            ClusterOutput::Probe { vtep, bytes } => {
+            ClusterOutput::Probe { vtep, bytes } | ClusterOutput::TaggedProbe { vtep, bytes } => {
                 self.probes += 1;
                 let has = |host: &ClusterState| host.replica().node(&host.me()).unwrap().vtep == vtep;
                 // If several hosts name the address, its original host gets the probe.

@@ -60,7 +60,7 @@ problems! {
     }
     "encryption" {
         Host frames_without_session() unless address | silent | unreached | data_port | no_session =>
-            "frames for encrypted networks or hosts behind NAT are being dropped"
+            "frames that must be encrypted are being dropped"
             Because "there is no encrypted session with another host"
             Do "run `vxmesh status --all` for details";
     }

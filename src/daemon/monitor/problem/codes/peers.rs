@@ -70,8 +70,11 @@ problems! {
             Do "run `vxmesh status` on that host";
         // A closed data port takes longer to find than a missing session.
         Path no_session[node]() after 2 s => "there is no encrypted session with host {node}"
-            So "its containers on encrypted networks are unreachable"
+            So "frames that must be encrypted do not reach its containers"
             Do "run `vxmesh node inspect {node:#}` for details";
+        Peer tags_guessed[node]() => "many forged frames have come from the address of host {node}"
+            So "all frames with that host are now encrypted"
+            Do "find the container or program there that sends to this host's VXLAN port, then restart this daemon";
         // A relay that restarts, or has not heard of a new member yet, is no problem.
         Path relay_keeps_no_connection[node](why, port) after 5 s =>
             "this host cannot stay connected to its relay {node}"

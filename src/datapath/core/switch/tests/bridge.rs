@@ -1,4 +1,6 @@
 use super::*;
+use crate::core::peer_guard::{MAX_WRONG_TAGS, PeerGuard, TagLock};
+use crate::wire::pair_tag::PairTag;
 
 const BOTH: [fn(Host) -> IpAddr; 2] = [|host| host.v4, |host| host.v6];
 
@@ -185,8 +187,8 @@ fn frames_from_and_to_a_hidden_host_are_sealed_on_a_plain_network() {
         spec.remotes[0].vtep = vtep;
         let plan = plan(spec).with_hidden(Arc::new(HiddenHosts { is_own, names: [name].into(), public: [].into() }));
         let (right, wrong) = if is_sealed { (Encap::Sealed, Encap::Plain) } else { (Encap::Plain, Encap::Sealed) };
-        assert_eq!(Encap::Plain.towards(&plan, vtep), right);
-        assert!(Switch::admit(&plan, vtep, vni(VNI), wrong).is_err());
+        assert_eq!(Encap::Plain.towards(&plan, vni(VNI), vtep), right);
+        assert_eq!(Switch::admit(&plan, vtep, vni(VNI), wrong).is_err(), is_sealed);
         let admission = Switch::admit(&plan, vtep, vni(VNI), right).unwrap();
         assert!(admission.covers(vtep, vni(VNI), right) && !admission.covers(vtep, vni(VNI), wrong));
     }
@@ -195,22 +197,57 @@ fn frames_from_and_to_a_hidden_host_are_sealed_on_a_plain_network() {
 #[test]
 fn frames_come_as_their_network_wants_them() {
     let encrypted = NetworkPlanSpec { encrypted: Some(Arc::default()), ..spec() };
-    for (spec, right, wrong, reason) in [
-        (spec(), Encap::Plain, Encap::Sealed, DropReason::SealedOnPlain),
-        (encrypted, Encap::Sealed, Encap::Plain, DropReason::ClearOnEncrypted),
-    ] {
-        let plan = plan(spec);
-        let admit = |vtep, encap| Switch::admit(&plan, vtep, vni(VNI), encap).map(drop);
-        assert_eq!(admit(member(), right), Ok(()));
-        assert_eq!(admit(member(), wrong), Err(reason));
-        // The encapsulation is checked before the sender, because people must see this reason.
-        assert_eq!(admit(foreign2(), wrong), Err(reason));
-        let admission = Switch::admit(&plan, member(), vni(VNI), right).unwrap();
-        assert!(admission.covers(member(), vni(VNI), right));
-        assert!(!admission.covers(member2(), vni(VNI), right));
-        assert!(!admission.covers(member(), vni(OTHER), right));
-        assert!(!admission.covers(member(), vni(VNI), wrong));
+    let plan = plan(encrypted);
+    let admit = |vtep, encap| Switch::admit(&plan, vtep, vni(VNI), encap).map(drop);
+    assert_eq!(admit(member(), Encap::Sealed), Ok(()));
+    assert_eq!(admit(member(), Encap::Plain), Err(DropReason::ClearOnEncrypted));
+    assert_eq!(admit(member(), Encap::Tagged(tag(1))), Err(DropReason::ClearOnEncrypted));
+    // The encapsulation is checked before the sender, because people must see this reason.
+    assert_eq!(admit(foreign2(), Encap::Plain), Err(DropReason::ClearOnEncrypted));
+
+    let admission = Switch::admit(&plan, member(), vni(VNI), Encap::Sealed).unwrap();
+    assert!(admission.covers(member(), vni(VNI), Encap::Sealed));
+    assert!(!admission.covers(member2(), vni(VNI), Encap::Sealed));
+    assert!(!admission.covers(member(), vni(OTHER), Encap::Sealed));
+    assert!(!admission.covers(member(), vni(VNI), Encap::Plain));
+}
+
+fn tag(byte: u8) -> PairTag {
+    PairTag::from_secret(&[byte; 32])
+}
+
+/// A plan with a guard, whose tag is `tag(1)`, for a member and for the address of a foreign VTEP.
+fn guarded(seals_all: bool) -> Plan {
+    let mut guards = crate::core::collections::map::map(1);
+    for vtep in [member(), foreign()] {
+        guards.insert(vtep, PeerGuard { seals_all, lock: Arc::new(TagLock::new(tag(1))) });
     }
+    plan(NetworkPlanSpec { foreign: vec![foreign()], ..spec() }).with_guards(Arc::new(guards))
+}
+
+#[test]
+fn a_guarded_member_needs_its_tag_or_a_seal_and_a_foreign_vtep_neither() {
+    let arrivals = [Encap::Plain, Encap::Tagged(tag(2)), Encap::Tagged(tag(1)), Encap::Sealed];
+    let (wrong, clear) = (Err(DropReason::WrongTag), Err(DropReason::ClearOnEncrypted));
+    for (seals_all, sent, expected) in [
+        (false, Encap::Tagged(tag(1)), [wrong, wrong, Ok(()), Ok(())]),
+        (true, Encap::Sealed, [clear, clear, clear, Ok(())]),
+    ] {
+        let plan = guarded(seals_all);
+        let admit = |vtep| arrivals.map(|encap| Switch::admit(&plan, vtep, vni(VNI), encap).map(drop));
+        assert_eq!((Encap::Plain.towards(&plan, vni(VNI), member()), admit(member())), (sent, expected));
+        assert_eq!((Encap::Plain.towards(&plan, vni(VNI), foreign()), admit(foreign())), (Encap::Plain, [Ok(()); 4]));
+    }
+}
+
+#[test]
+fn guesses_spend_a_tag_at_once_and_missing_tags_do_not() {
+    let plan = guarded(false);
+    let admits = |encap| Switch::admit(&plan, member(), vni(VNI), encap).is_ok();
+    for _ in 1..MAX_WRONG_TAGS {
+        assert!(!admits(Encap::Plain) && !admits(Encap::Tagged(tag(2))) && admits(Encap::Tagged(tag(1))));
+    }
+    assert!(!admits(Encap::Tagged(tag(2))) && !admits(Encap::Tagged(tag(1))) && admits(Encap::Sealed));
 }
 
 #[test]
