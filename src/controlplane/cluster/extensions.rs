@@ -55,8 +55,8 @@ impl NodeProfile {
     }
 }
 
-/// What decides how plain frames are protected between a node and the other members. The extension has the node as its
-/// owner and its id. A node with the default has none.
+/// What a node says of its underlay. It decides how plain frames are protected between the node and other members. The
+/// extension has the node as its owner and its id. A node with the default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnderlayProfile {
     /// The node's VTEP with the prefix length of its link, if that address is public and on an interface.
@@ -67,6 +67,8 @@ pub struct UnderlayProfile {
     pub tags_guessed: Vec<NodeId>,
     /// The members that the node's tagged frames do not reach.
     pub tags_blocked: Vec<NodeId>,
+    /// The global IPv6 subnets that are `private` to the rules of the node's containers.
+    pub lan: Vec<IpNet>,
 }
 
 impl ExtensionContent for UnderlayProfile {
@@ -157,7 +159,7 @@ mod tests {
         let profile = NodeProfile { intermittent: true, listen: Some([10, 0, 0, 2].into()) };
         assert_eq!(bytes(&profile), [1, 1, 0, 10, 0, 0, 2]);
         let underlay = UnderlayProfile { link: "192.0.2.7/24".parse().ok(), ..UnderlayProfile::default() };
-        assert_eq!(bytes(&underlay), [1, 0, 192, 0, 2, 7, 24, 0, 0, 0]);
+        assert_eq!(bytes(&underlay), [1, 0, 192, 0, 2, 7, 24, 0, 0, 0, 0]);
         let report = OtherClusterReport { control: "10.0.0.2:7946".parse().unwrap() };
         assert_eq!(bytes(&report), [0, 10, 0, 0, 2, 138, 62]);
     }

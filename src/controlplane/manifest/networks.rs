@@ -88,7 +88,11 @@ fn check_immutable(tables: &Tables, old: &NetworkRecord, spec: &NetworkSpec) -> 
     // setting out.
     let fields = [
         change("vni", old.vni, vni),
-        change("mtu", old.mtu.unwrap_or_else(|| tables.mtu(old)), mtu),
+        change(
+            "mtu",
+            old.mtu.unwrap_or_else(|| tables.mtu(old)),
+            mtu.filter(|mtu| old.mtu.is_some() || !tables.has_mtu(old, *mtu)),
+        ),
         change("internal", old.internal, internal),
         change("encrypted", old.encrypted(), encrypted),
         change("multicast", old.multicast(), multicast),

@@ -71,8 +71,10 @@ mod undo;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use vxmesh_datapath::core::Now;
+use vxmesh_datapath::core::peer_guard::TagLock;
 
 pub(crate) use self::allocation::lowest_address;
 pub use self::attachment::{Attachment, EngineLabels, LabelledBackend, NamespaceId, NeighbourEffect};
@@ -126,7 +128,8 @@ pub struct NodeState {
     no_session_since: BTreeMap<NodeId, Now>,
     /// Nodes that are down, whatever the fault, and since when.
     faulty_since: BTreeMap<NodeId, Now>,
-    tag_locks: peer_guards::TagLocks,
+    /// The tag of each member, with this node's X25519 key and the member's. Its count of guesses outlasts each plan.
+    tag_locks: BTreeMap<NodeId, ([[u8; 32]; 2], Arc<TagLock>)>,
     /// How each member's endpoints are in the tables. `None` if they may differ.
     shown: BTreeMap<NodeId, Option<NodePresence>>,
     /// Networks, services and ranges of this node that have changed, and may need further writes.

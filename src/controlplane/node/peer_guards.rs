@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use vxmesh_datapath::core::peer_guard::{PeerGuard, TagLock};
+use vxmesh_datapath::core::Now;
+use vxmesh_datapath::core::peer_guard::{GuardMode, PeerGuard, TagLock};
+use vxmesh_datapath::core::policy::LanSubnets;
 
 use super::NodeState;
 use crate::cluster::entry::NodeId;
 use crate::cluster::extensions::UnderlayProfile;
 use crate::cluster::protection::PathProtection;
+use crate::compact::CollectBTree;
 
-/// Two such lists fit into an entry.
+/// With these limits, a profile fits into an entry.
 const MAX_LISTED_MEMBERS: usize = 200;
-
-/// The tag of each member that has needed one, by this node's X25519 key and the member's. Its count of wrong tags must
-/// outlast each plan.
-pub(super) type TagLocks = BTreeMap<NodeId, ([[u8; 32]; 2], Arc<TagLock>)>;
+const MAX_LISTED_LANS: usize = 32;
 
 impl NodeState {
-    pub(super) fn apply_peer_guards(&mut self) {
+    pub(super) fn apply_peer_guards(&mut self, now: Now) {
         let replica = self.machine.replica();
         let identity = replica.identity();
         let own_key = replica.x25519_key_of(&replica.me()).unwrap_or_default();
@@ -27,25 +27,41 @@ impl NodeState {
 
         let mut guards = BTreeMap::new();
         for (id, protection) in self.machine.protections() {
-            let needs_guard = protection.is_tagged() || protection.is_sealed() && protection != PathProtection::Nat;
-            if !needs_guard || !self.machine.holds_its_vtep(&id) {
-                continue;
-            }
-            let (Some(node), Some(key)) = (replica.node(&id), replica.x25519_key_of(&id)) else { continue };
+            let mode = match protection {
+                PathProtection::Nat => continue,
+                _ if protection.is_sealed() => GuardMode::Sealed,
+                _ if protection.is_tagged() => GuardMode::Tagged,
+                _ => GuardMode::Standard,
+            };
+            let node = replica.node(&id).filter(|_| self.machine.holds_its_vtep(&id));
+            let (Some(node), Some(key)) = (node, replica.x25519_key_of(&id)) else { continue };
 
             let new_lock = || ([own_key, key], Arc::new(TagLock::new(identity.pair_tag(key))));
             let (_, lock) = self.tag_locks.entry(id).or_insert_with(new_lock);
-            guards.insert(node.vtep, PeerGuard { seals_all: protection.is_sealed(), lock: lock.clone() });
+            let is_away = !self.machine.is_visible(now, &id);
+            guards.insert(node.vtep, PeerGuard { mode, is_away, lock: lock.clone() });
         }
         self.stale |= self.tables.set_guards(guards);
     }
 
+    /// Lets `policy check` judge other hosts' containers as those hosts do.
+    pub(super) fn apply_remote_lans(&mut self) {
+        let replica = self.machine.replica();
+        let lan_of = |id| Some((replica.node(&id)?.vtep, LanSubnets(self.machine.underlay_profile_of(&id).lan)));
+        self.tables.remote_lans = replica.others().filter_map(lan_of).filter(|(_, lan)| !lan.0.is_empty()).into_map();
+    }
+
+    /// The members from whose addresses too many wrong tags have come since this daemon's start.
+    pub fn members_with_guessed_tags(&self) -> impl Iterator<Item = NodeId> {
+        self.tag_locks.iter().filter(|(_, (_, lock))| lock.is_spent()).map(|(id, _)| *id)
+    }
+
     /// This host's profile, given its own settings. See [`UnderlayProfile`] for those.
     pub fn underlay_profile(&self, link: Option<IpNet>, trusted: &[IpNet]) -> UnderlayProfile {
-        let spent = self.tag_locks.iter().filter(|(_, (_, lock))| lock.is_spent());
-        let tags_guessed = spent.map(|(id, _)| *id).take(MAX_LISTED_MEMBERS).collect();
+        let tags_guessed = self.members_with_guessed_tags().take(MAX_LISTED_MEMBERS).collect();
         let mut tags_blocked = self.machine.members_with_blocked_tags();
         tags_blocked.truncate(MAX_LISTED_MEMBERS);
-        UnderlayProfile { link, trusted: trusted.to_vec(), tags_guessed, tags_blocked }
+        let lan = self.tables.lan().0.iter().copied().take(MAX_LISTED_LANS).collect();
+        UnderlayProfile { link, trusted: trusted.to_vec(), tags_guessed, tags_blocked, lan }
     }
 }

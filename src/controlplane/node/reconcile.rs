@@ -101,7 +101,8 @@ impl NodeState {
         };
         if changed.iter().any(describes_member) {
             self.apply_member_vteps();
-            self.apply_peer_guards();
+            self.apply_peer_guards(now);
+            self.apply_remote_lans();
             self.apply_peer_states(now);
         }
         self.stale |= self.rules.apply(&self.machine, &mut self.tables, changed);
@@ -371,8 +372,8 @@ impl NodeState {
                 self.apply_node(now, node);
             }
         }
-        // Another member may hold a contested address now.
-        self.apply_peer_guards();
+        // A member may be away now, or hold a contested address.
+        self.apply_peer_guards(now);
         self.apply_drains();
         self.apply_peer_states(now);
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use vxmesh_datapath::core::collections::map::map;
 use vxmesh_datapath::core::hidden::{HiddenHosts, relay_overhead};
-use vxmesh_datapath::core::peer_guard::PeerGuard;
+use vxmesh_datapath::core::peer_guard::{GuardMode, PeerGuard};
 
 use super::network::smallest_mtu;
 use super::{Id, NetworkRecord, Tables};
@@ -54,21 +54,21 @@ impl Tables {
         is_changed
     }
 
-    /// Sets with which members frames are tagged or sealed. Returns whether that has changed.
+    /// Sets how frames travel to each member. Returns whether that has changed.
     pub(crate) fn set_guards(&mut self, guards: BTreeMap<IpAddr, PeerGuard>) -> bool {
-        if guards.len() == self.guards.len() && guards.iter().all(|(vtep, guard)| self.guards.get(vtep) == Some(guard))
-        {
+        let mut by_vtep = map(self.seed);
+        by_vtep.extend(guards);
+        if self.guards.as_deref() == Some(&by_vtep) {
             return false;
         }
 
-        let sealed_peers = guards.iter().filter(|(_, guard)| guard.seals_all).map(|(vtep, _)| *vtep).into_set();
+        let sealed = by_vtep.iter().filter(|(_, guard)| guard.mode == GuardMode::Sealed);
+        let sealed_peers = sealed.map(|(vtep, _)| *vtep).into_set();
         if sealed_peers != self.sealed_peers {
             self.sealed_peers = sealed_peers;
             self.cache.networks.clear();
         }
-        let mut by_vtep = map(self.seed);
-        by_vtep.extend(guards);
-        self.guards = Arc::new(by_vtep);
+        self.guards = Some(Arc::new(by_vtep));
         true
     }
 
@@ -114,6 +114,11 @@ impl Tables {
         narrowest.map_or(widest, |mtu| mtu.max(smallest_mtu(network.has_ipv6())).min(widest))
     }
 
+    /// Whether a user who asks for this MTU means the one that a network has, before or after paths have lowered it.
+    pub fn has_mtu(&self, network: &NetworkRecord, mtu: u16) -> bool {
+        mtu == self.underlay.configured_mtu(network) || mtu == self.mtu(network)
+    }
+
     /// The VTEPs of a network whose path MTU is too low for the network's largest packets, each with its inner MTU.
     /// Sealed links count without an endpoint too: clients of published ports enter at any host.
     pub(super) fn low_path_mtus(&self, network: &NetworkRecord) -> Vec<(IpAddr, u16)> {
@@ -138,8 +143,8 @@ impl Tables {
         narrow
     }
 
-    /// The inner MTU of a link that seals all frames. Two hidden hosts always leave room for a relay, so that a change of
-    /// path changes no MTU.
+    /// The inner MTU of a link that seals all frames. Two hidden hosts always leave room for a relay, so that a change
+    /// of path changes no MTU.
     fn link_mtu(&self, vtep: IpAddr) -> u16 {
         let packet = self.path_mtus.get(&vtep).copied().unwrap_or(self.underlay.mtu);
         let relay = if self.hidden.may_relay_to(vtep) { relay_overhead(vtep) as u16 } else { 0 };
@@ -158,7 +163,9 @@ mod tests {
 
     use super::*;
     use crate::tables::{EndpointLocation, EndpointRecord, LocalUnderlay, NewEndpoint, NewNetwork};
+    use vxmesh_datapath::core::peer_guard::TagLock;
     use vxmesh_datapath::core::plan::PortId;
+    use vxmesh_datapath::wire::pair_tag::PairTag;
     use vxmesh_datapath::wire::vxlan::Vni;
 
     fn ip(text: &str) -> IpAddr {
@@ -251,6 +258,20 @@ mod tests {
         assert_eq!((mtus(&tables), planned(&mut tables)), ([1385; 2], (1450, 1424, 1424)));
         tables.set_path_mtu(ip("240.0.0.9"), Some(1492));
         assert_eq!(to_hidden(&mut tables), 1377);
+    }
+
+    #[test]
+    fn a_sealed_peer_lowers_the_mtu_of_new_containers_and_vms() {
+        let mut tables = tables();
+        let lock = Arc::new(TagLock::new(PairTag::from_secret(&[1; 32])));
+        let guard = PeerGuard { mode: GuardMode::Sealed, is_away: false, lock };
+        assert!(tables.set_guards([(ip("192.0.2.3"), guard.clone())].into()));
+        assert!(!tables.set_guards([(ip("192.0.2.3"), guard)].into()));
+
+        assert_eq!((mtus(&tables), planned(&mut tables)), ([1424; 2], (1450, 1450, 1424)));
+        assert_eq!(tables.plan().port(PortId(1)).unwrap().0.announced_mtu(), 1424);
+        let network = &tables.networks[&id(1)];
+        assert_eq!([1450, 1424, 1400].map(|mtu| tables.has_mtu(network, mtu)), [true, true, false]);
     }
 
     #[test]

@@ -16,6 +16,8 @@ use super::policy_plan::service_tags;
 use super::policy_state::endpoint_tags;
 use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, ServiceMembership, Tables};
 
+static NO_LAN: LanSubnets = LanSubnets(Vec::new());
+
 impl Tables {
     /// Replaces an endpoint's own rules, each in the form `allow db:5432`. For benchmarks, which have no cluster.
     ///
@@ -256,8 +258,7 @@ impl Tables {
 
     /// This host's LANs, once one of its containers has egress.
     pub fn lan(&self) -> &LanSubnets {
-        static UNKNOWN: LanSubnets = LanSubnets(Vec::new());
-        self.egress.as_ref().map_or(&UNKNOWN, |egress| &egress.lan)
+        self.egress.as_ref().map_or(&NO_LAN, |egress| &egress.lan)
     }
 
     /// What this host keeps closed to its containers. Until the first of them has egress, only a part is known.
@@ -341,7 +342,10 @@ impl Neighborhood for RecordedNeighborhood<'_> {
     }
 
     fn is_internet(&self, ip: IpAddr) -> bool {
-        self.tables.lan().is_internet(ip)
+        match self.endpoint.holder {
+            EndpointLocation::Here => self.tables.lan().is_internet(ip),
+            EndpointLocation::Vtep(vtep) => self.tables.remote_lans.get(&vtep).unwrap_or(&NO_LAN).is_internet(ip),
+        }
     }
 
     fn visit_tags(&self, ip: IpAddr, mac: Option<Mac>, mut visit: impl FnMut(PeerTag)) {

@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use vxmesh_datapath::core::collections::cow_map::CowMap;
-use vxmesh_datapath::core::collections::map::{SeededMap, map};
+use vxmesh_datapath::core::collections::map::SeededMap;
 use vxmesh_datapath::core::hidden::HiddenHosts;
 use vxmesh_datapath::core::peer_guard::PeerGuard;
 use vxmesh_datapath::core::plan::{self, PortId};
+use vxmesh_datapath::core::policy::LanSubnets;
 use vxmesh_datapath::core::stats::encryption::EncryptionStats;
 use vxmesh_datapath::core::stats::traffic::TrafficTotals;
 
@@ -46,8 +47,10 @@ pub struct Tables {
     /// Whether this host sends them none.
     pub(super) completes_checksums: bool,
     pub(super) hidden: Arc<HiddenHosts>,
-    /// By the members' VTEPs.
-    pub(super) guards: Arc<SeededMap<IpAddr, PeerGuard>>,
+    /// By the members' VTEPs. `None` until the cluster's entries have been read.
+    pub(super) guards: Option<Arc<SeededMap<IpAddr, PeerGuard>>>,
+    /// The LANs that other members have announced, by their VTEPs.
+    pub remote_lans: BTreeMap<IpAddr, LanSubnets>,
     /// The VTEPs among `guards` to which all frames are sealed.
     pub(super) sealed_peers: BTreeSet<IpAddr>,
     /// The counters of each network that was ever in a plan.
@@ -83,7 +86,8 @@ impl Tables {
             partial_checksums: BTreeSet::new(),
             completes_checksums: false,
             hidden: Arc::default(),
-            guards: Arc::new(map(seed)),
+            guards: None,
+            remote_lans: BTreeMap::new(),
             sealed_peers: BTreeSet::new(),
             runtime: BTreeMap::new(),
             cache: PlanCache::default(),

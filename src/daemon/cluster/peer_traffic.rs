@@ -62,7 +62,9 @@ impl Control {
         let has_work = {
             let state = &mut *self.lock();
             let missing = sessions.iter().filter(|report| report.session.is_none()).map(|report| report.node);
-            let needed = missing.filter(|node| state.last_peer_config.wants(node)).into_set();
+            // A path that is not probed carries no frames.
+            let in_use = missing.filter(|node| state.node.machine.data_path(node).is_some());
+            let needed = in_use.filter(|node| state.last_peer_config.wants(node)).into_set();
             state.node.update_reachability(self.now(), &needed)
         };
         if has_work {

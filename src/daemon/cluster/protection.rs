@@ -41,7 +41,8 @@ impl Control {
         let old = listed(with(PathProtection::OldRelease { is_exposed: true }).map(|id| machine.name_of(id)));
         if !old.is_empty() {
             notes.push(format!(
-                "frames to {old} use public addresses, and are encrypted only on encrypted networks: upgrade to 0.11 there"
+                "frames to {old} use public addresses, and are encrypted only on encrypted networks: upgrade to \
+                 0.11 there"
             ));
         }
 
@@ -50,8 +51,8 @@ impl Control {
         let blocked = listed(blocked.map(|id| machine.name_of(id)));
         if !blocked.is_empty() {
             notes.push(format!(
-                "frames to {blocked} are encrypted, because a device on the path drops or changes VXLAN's reserved bits: \
-                 let it pass them, or set trusted-underlay on both hosts"
+                "frames to {blocked} are encrypted, because a device on the path drops or changes VXLAN's reserved \
+                 bits: let it pass them, or set trusted-underlay on both hosts"
             ));
         }
         notes

@@ -28,10 +28,9 @@ pub(super) fn problems(node: &NodeState, now: Now) -> Vec<ActiveProblem> {
 
     problems.extend(machine.failed_disks().map(|id| codes::node_cannot_write(machine.name_of(&id))));
 
-    let guessed = machine.underlay_profile_of(&machine.me()).tags_guessed;
-    for id in guessed.iter().filter(|id| machine.protection_to(id) == Some(PathProtection::TagsGuessed)) {
-        problems.push(codes::tags_guessed(machine.name_of(id)));
-    }
+    let is_guarded = |protection: PathProtection| protection.is_sealed() || protection.is_tagged();
+    let guessed = node.members_with_guessed_tags().filter(|id| machine.protection_to(id).is_some_and(is_guarded));
+    problems.extend(guessed.map(|id| codes::tags_guessed(machine.name_of(&id))));
 
     for id in machine.up() {
         if matches!(node.peer_state(now, &id).fault(), Some(PeerFault::NoSession | PeerFault::NoSessionAtAll)) {

@@ -119,6 +119,11 @@ impl DaemonShared {
 
         self.publish_changes(state, &changes, is_own);
 
+        // The underlay's profile must follow a new description at once, or neighbours would seal meanwhile.
+        if changes.entries.contains(&EntryKey::Node(state.node.machine.me())) {
+            self.supervisor.wake(Job::PATHS);
+        }
+
         // Wake the gossip task, and whoever waits to learn whether another host is a clone of this node.
         self.wake.notify_one();
         if !state.node.machine.is_detecting_clones() {

@@ -47,16 +47,26 @@ impl TagLock {
     }
 }
 
-/// A member with which this host does not speak standard VXLAN, although neither is behind NAT.
+/// How frames travel between this host and a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GuardMode {
+    Standard,
+    Tagged,
+    /// Only probes have the tag.
+    Sealed,
+}
+
+/// Another member, if neither host is behind NAT.
 #[derive(Clone, Debug)]
 pub struct PeerGuard {
-    /// Whether all frames are sealed. Only probes have the tag then.
-    pub seals_all: bool,
+    pub mode: GuardMode,
+    /// Whether the member has been silent for so long that a foreign VTEP may have its address.
+    pub is_away: bool,
     pub lock: Arc<TagLock>,
 }
 
 impl PartialEq for PeerGuard {
     fn eq(&self, other: &PeerGuard) -> bool {
-        self.seals_all == other.seals_all && Arc::ptr_eq(&self.lock, &other.lock)
+        (self.mode, self.is_away) == (other.mode, other.is_away) && Arc::ptr_eq(&self.lock, &other.lock)
     }
 }

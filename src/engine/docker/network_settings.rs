@@ -62,7 +62,8 @@ impl NetworkSettings {
                     option.is_on(&wanted.options) == option.is_on(&older.options)
                 }
                 NetworkOption::Mtu => {
-                    older.options.get(key) == Some(value) || value.parse() == Ok(node.tables.mtu(older))
+                    older.options.get(key) == Some(value)
+                        || value.parse().is_ok_and(|mtu| node.tables.has_mtu(older, mtu))
                 }
             });
             if !is_equal {

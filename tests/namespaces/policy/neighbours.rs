@@ -129,8 +129,11 @@ fn the_lan_is_private_by_its_ipv6_addresses_too() {
         wait_until(&format!("{open} is open, and {closed} closed"), || {
             see(&container, open).is_ok() && see(&container, closed).is_err()
         });
-        let check = |to: SocketAddr| host.try_line(&format!("policy check {} {to}", container.name())).ok();
-        assert!(check(open) && !check(closed));
+        // The second host has no container, and so knows the LAN only from the first.
+        for asked in &home.lab.hosts {
+            let check = |to: SocketAddr| asked.try_line(&format!("policy check {} {to}", container.name())).ok();
+            wait_until("the check agrees", || check(open) && !check(closed));
+        }
     };
 
     host.ok(&format!("policy allow {} private", container.name()));

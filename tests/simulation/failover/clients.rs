@@ -231,7 +231,7 @@ impl SimulatedDataplane {
             }
             ForwardTarget::Vtep(vtep) => {
                 let vni = self.plan.network_at(sent.destination).unwrap().vni;
-                let admission = Switch::admit(&self.plan, vtep, vni, Encap::Plain).unwrap();
+                let admission = Switch::admit(&self.plan, vtep, vni, Encap::Sealed).unwrap();
                 self.switch.from_vtep(&self.plan, self.now, admission, &mut frame, &view)
             }
         };

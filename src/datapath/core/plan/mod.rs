@@ -49,6 +49,7 @@ use super::shard::ShardId;
 use super::stats::encryption::EncryptionCounters;
 use super::stats::traffic::TrafficMeter;
 use crate::core::stand_in::stand_in;
+use crate::wire::frame::SMALLEST_MTU_V6;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -83,8 +84,8 @@ pub struct Plan {
     policy: Arc<PlannedPolicy>,
     /// `None` in a cluster of public hosts.
     hidden: Option<Arc<HiddenHosts>>,
-    guards: Arc<SeededMap<IpAddr, PeerGuard>>,
-    has_foreign_vteps: bool,
+    /// `None` in a plan that no cluster has made. All its plain frames are standard VXLAN.
+    guards: Option<Arc<SeededMap<IpAddr, PeerGuard>>>,
 }
 
 impl Plan {
@@ -102,13 +103,11 @@ impl Plan {
             partial_checksums: map::map(seed),
             policy: Arc::default(),
             hidden: None,
-            guards: Arc::new(map::map(seed)),
-            has_foreign_vteps: false,
+            guards: None,
         };
 
         for network in networks {
             plan.encrypted |= network.encrypted.is_some();
-            plan.has_foreign_vteps |= !network.foreign.is_empty();
             // `exit` is a network's egress configuration. The plan keeps the first one that it finds.
             plan.egress = plan.egress.or_else(|| network.exit.clone());
 
@@ -183,22 +182,21 @@ impl Plan {
         self.hidden.as_ref().is_some_and(|hidden| hidden.has_nat_towards(vtep))
     }
 
-    /// Says with which members plain frames are tagged, or sealed.
-    pub fn with_guards(self, guards: Arc<SeededMap<IpAddr, PeerGuard>>) -> Plan {
+    /// Says how frames travel to each member.
+    pub fn with_guards(self, guards: Option<Arc<SeededMap<IpAddr, PeerGuard>>>) -> Plan {
         Plan { guards, ..self }
     }
 
     /// The guard of the member with this VTEP.
     #[inline]
     pub fn guard_of(&self, vtep: IpAddr) -> Option<&PeerGuard> {
-        self.guards.get(&vtep)
+        self.guards.as_ref()?.get(&vtep)
     }
 
-    /// As [`Plan::guard_of`], for a network's frames. A foreign VTEP may have got the address of a member that is away.
+    /// Whether [`Plan::guard_of`] knows all members.
     #[inline]
-    pub(crate) fn guard_on(&self, vni: Vni, vtep: IpAddr) -> Option<&PeerGuard> {
-        let is_foreign = |network: &NetworkPlan| network.is_foreign(vtep) && !network.is_member(vtep);
-        self.guard_of(vtep).filter(|_| !(self.has_foreign_vteps && self.network(vni).is_some_and(is_foreign)))
+    pub(crate) fn has_guards(&self) -> bool {
+        self.guards.is_some()
     }
 
     /// The counters of an encrypted network. `None` for unencrypted and unknown ones.
@@ -744,6 +742,12 @@ impl NetworkPlan {
     /// The largest inner IP packet that reaches a VTEP, in bytes.
     pub fn mtu_to(&self, vtep: IpAddr) -> u16 {
         if self.narrow.is_empty() { self.mtu } else { self.narrow_mtu_to(vtep) }
+    }
+
+    /// The MTU that VMs are told: it fits the path to each host, as far as IPv6's minimum allows.
+    pub fn announced_mtu(&self) -> u16 {
+        let narrowest = self.narrow.iter().map(|(_, mtu)| *mtu).min().unwrap_or(self.mtu);
+        narrowest.max(SMALLEST_MTU_V6).min(self.mtu)
     }
 
     #[cold]

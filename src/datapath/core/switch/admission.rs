@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use crate::core::peer_guard::GuardMode;
 use crate::core::plan::{NetworkPlan, Plan};
 use crate::core::stats::drops::DropReason;
 use crate::wire::pair_tag::PairTag;
@@ -50,14 +51,29 @@ impl Encap {
     /// The encapsulation between this host and a VTEP, on the network `vni`, which has this one.
     #[inline]
     pub(crate) fn towards(self, plan: &Plan, vni: Vni, vtep: IpAddr) -> Encap {
+        // A stranger has no session, so it gets nothing.
+        self.expected(plan, vni, vtep).unwrap_or(Encap::Sealed)
+    }
+
+    /// `None` for a stranger: neither a member, nor one of the network's foreign VTEPs. A flow may still lead to the
+    /// former address of a member.
+    #[inline]
+    fn expected(self, plan: &Plan, vni: Vni, vtep: IpAddr) -> Option<Encap> {
         if self == Encap::Sealed || plan.has_nat_towards(vtep) {
-            return Encap::Sealed;
+            return Some(Encap::Sealed);
         }
-        match plan.guard_on(vni, vtep) {
-            Some(guard) if guard.seals_all => Encap::Sealed,
-            Some(guard) => Encap::Tagged(guard.lock.tag()),
-            None => Encap::Plain,
+
+        let guard = plan.guard_of(vtep);
+        let is_foreign = || plan.network(vni).is_some_and(|network| network.is_foreign(vtep));
+        if !plan.has_guards() || guard.is_none_or(|guard| guard.is_away) && is_foreign() {
+            return Some(Encap::Plain);
         }
+
+        guard.map(|guard| match guard.mode {
+            GuardMode::Standard => Encap::Plain,
+            GuardMode::Tagged => Encap::Tagged(guard.lock.tag()),
+            GuardMode::Sealed => Encap::Sealed,
+        })
     }
 
     /// Checks that a frame of `network` may come from `vtep` in this encapsulation. A sealed one always may: its sender
@@ -69,7 +85,7 @@ impl Encap {
             Encap::Tagged(tag) => Some(tag),
             Encap::Plain => None,
         };
-        match network.encap().towards(plan, network.vni, vtep) {
+        match network.encap().expected(plan, network.vni, vtep).ok_or(DropReason::Stranger)? {
             Encap::Sealed => Err(DropReason::ClearOnEncrypted),
             Encap::Tagged(_) => plan.guard_of(vtep).ok_or(DropReason::WrongTag)?.lock.check(tag),
             // RFC 7348 asks a receiver to ignore the reserved bits.

@@ -343,8 +343,8 @@ impl ShardForwarder {
             let tag = PairTag::read(datagram);
             if let Some(probe) = pair_tag::probe_payload(datagram) {
                 // The probe asks whether the tag arrives unchanged. It proves its sender by itself.
-                if plan.guard_of(source.ip()).is_some_and(|guard| tag != Some(guard.lock.tag())) {
-                    return Err(DropReason::WrongTag);
+                if let Some(guard) = plan.guard_of(source.ip()) {
+                    guard.lock.check(tag)?;
                 }
                 self.probes.push(probe.to_vec());
                 return Ok(None);

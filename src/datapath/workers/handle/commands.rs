@@ -109,7 +109,10 @@ impl Dataplane {
     /// [`PROBE`](crate::wire::sealed::PROBE). Probes that do not fit are lost.
     pub fn probes(&self) -> mpsc::Receiver<Vec<u8>> {
         let (tell, told) = mpsc::channel(PROBE_QUEUE_LEN);
-        self.command(ShardCommand::Probes(tell));
+        // A tagged probe arrives at any shard, as frames do.
+        for shard in self.shared.shards() {
+            self.tell(shard, ShardCommand::Probes(tell.clone()));
+        }
         told
     }
 

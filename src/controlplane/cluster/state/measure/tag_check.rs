@@ -1,7 +1,7 @@
 //! Finds a device on the path that drops or changes tagged frames, as a firewall may for their reserved bits.
 //!
 //! A tagged probe is sent now and then. If it gets no answer, each round sends several, and an ordinary probe as a
-//! witness. Tags are blocked once only the witness was answered in a few rounds. Any answer to a tagged probe ends that.
+//! witness. Tags are blocked once only the witness was answered in a few rounds. An answer to a tagged one ends that.
 
 use std::time::Duration;
 

@@ -95,7 +95,7 @@ impl Nat<'_> {
             return FrameVerdict::Drop(DropReason::NoFlow);
         }
         self.inside.flood.targets.clear();
-        let others = egress.hosts.iter().filter(|host| !egress.rules.own.contains(host));
+        let others = egress.hosts.iter().filter(|host| **host != self.plan.vtep && !egress.rules.own.contains(host));
         self.inside.flood.targets.extend(others.copied().map(ForwardTarget::Vtep));
         FrameVerdict::Flood
     }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::core::peer_guard::{MAX_WRONG_TAGS, PeerGuard, TagLock};
+use crate::core::peer_guard::{GuardMode, MAX_WRONG_TAGS, PeerGuard, TagLock};
 use crate::wire::pair_tag::PairTag;
 
 const BOTH: [fn(Host) -> IpAddr; 2] = [|host| host.v4, |host| host.v6];
@@ -216,33 +216,41 @@ fn tag(byte: u8) -> PairTag {
     PairTag::from_secret(&[byte; 32])
 }
 
-/// A plan with a guard, whose tag is `tag(1)`, for a member and for the address of a foreign VTEP.
-fn guarded(seals_all: bool) -> Plan {
+/// A plan in which members have this mode and the tag `tag(1)`. Two of their addresses are foreign VTEPs too, and the
+/// member at `foreign()` is away.
+fn guarded(mode: GuardMode) -> Plan {
     let mut guards = crate::core::collections::map::map(1);
-    for vtep in [member(), foreign()] {
-        guards.insert(vtep, PeerGuard { seals_all, lock: Arc::new(TagLock::new(tag(1))) });
+    for (vtep, is_away) in [(member(), false), (foreign(), true), (foreign2(), false)] {
+        guards.insert(vtep, PeerGuard { mode, is_away, lock: Arc::new(TagLock::new(tag(1))) });
     }
-    plan(NetworkPlanSpec { foreign: vec![foreign()], ..spec() }).with_guards(Arc::new(guards))
+    plan(NetworkPlanSpec { foreign: vec![foreign(), foreign2()], ..spec() }).with_guards(Some(Arc::new(guards)))
 }
 
 #[test]
-fn a_guarded_member_needs_its_tag_or_a_seal_and_a_foreign_vtep_neither() {
+fn a_member_needs_its_tag_or_a_seal_and_only_a_foreign_vtep_neither() {
     let arrivals = [Encap::Plain, Encap::Tagged(tag(2)), Encap::Tagged(tag(1)), Encap::Sealed];
-    let (wrong, clear) = (Err(DropReason::WrongTag), Err(DropReason::ClearOnEncrypted));
-    for (seals_all, sent, expected) in [
-        (false, Encap::Tagged(tag(1)), [wrong, wrong, Ok(()), Ok(())]),
-        (true, Encap::Sealed, [clear, clear, clear, Ok(())]),
+    let [wrong, clear, stranger] = [DropReason::WrongTag, DropReason::ClearOnEncrypted, DropReason::Stranger].map(Err);
+    let standard = (Encap::Plain, [Ok(()); 4]);
+    for (mode, expected) in [
+        (GuardMode::Standard, standard),
+        (GuardMode::Tagged, (Encap::Tagged(tag(1)), [wrong, wrong, Ok(()), Ok(())])),
+        (GuardMode::Sealed, (Encap::Sealed, [clear, clear, clear, Ok(())])),
     ] {
-        let plan = guarded(seals_all);
-        let admit = |vtep| arrivals.map(|encap| Switch::admit(&plan, vtep, vni(VNI), encap).map(drop));
-        assert_eq!((Encap::Plain.towards(&plan, vni(VNI), member()), admit(member())), (sent, expected));
-        assert_eq!((Encap::Plain.towards(&plan, vni(VNI), foreign()), admit(foreign())), (Encap::Plain, [Ok(()); 4]));
+        let plan = guarded(mode);
+        let sent_and_admitted = |vtep| {
+            let admitted = arrivals.map(|encap| Switch::admit(&plan, vtep, vni(VNI), encap).map(drop));
+            (Encap::Plain.towards(&plan, vni(VNI), vtep), admitted)
+        };
+
+        assert_eq!([member(), foreign2(), foreign()].map(sent_and_admitted), [expected, expected, standard]);
+        // An address that the network still lists, although it is no member's any more.
+        assert_eq!(sent_and_admitted(member2()), (Encap::Sealed, [stranger, stranger, stranger, Ok(())]));
     }
 }
 
 #[test]
 fn guesses_spend_a_tag_at_once_and_missing_tags_do_not() {
-    let plan = guarded(false);
+    let plan = guarded(GuardMode::Tagged);
     let admits = |encap| Switch::admit(&plan, member(), vni(VNI), encap).is_ok();
     for _ in 1..MAX_WRONG_TAGS {
         assert!(!admits(Encap::Plain) && !admits(Encap::Tagged(tag(2))) && admits(Encap::Tagged(tag(1))));
