@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
 use vxmesh_datapath::core::Now;
 
@@ -162,12 +162,14 @@ impl Reattacher {
         refused.collect()
     }
 
-    /// The containers that have no endpoint at present.
+    /// The containers that have no endpoint at present. `eth0` comes first, so that it gets the default route again.
     pub(in crate::daemon) fn away(&self) -> Vec<(Id, ReattachRecord)> {
         let state = self.shared.lock();
         let all = locked(&self.all);
         let away = all.iter().filter(|(id, _)| state.node.tables.get_endpoint(id).is_none());
-        away.map(|(id, followed)| (*id, followed.clone())).collect()
+        let mut away: Vec<(Id, ReattachRecord)> = away.map(|(id, followed)| (*id, followed.clone())).collect();
+        away.order_by(|(_, a), (_, b)| a.request.ifname.cmp(&b.request.ifname));
+        away
     }
 
     /// Records the result of an attempt to reattach.
