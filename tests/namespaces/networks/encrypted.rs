@@ -273,8 +273,11 @@ fn verify_shows_it_with_every_host() {
     let one: vxmesh::api::Verification = serde_json::from_str(&one).unwrap();
     assert!(one.passed && one.peers.len() == 1, "{one:?}");
     assert!(one.peers[0].checks.len() >= 7, "{one:?}");
+
+    let on_tin = [0, 1].map(|host| container(&hosts[host], "tin", ""));
+    all_ping(&on_tin.each_ref());
     let output = hosts[1].vx(&["network", "verify", "tin"]);
-    assert!(!output.ok() && output.err.contains("not encrypted"), "{output:?}");
+    assert!(!output.ok() && output.out.contains("private addresses"), "{output:?}");
 }
 
 #[test]
