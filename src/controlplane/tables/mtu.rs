@@ -251,6 +251,7 @@ mod tests {
         assert!(tables.set_hidden(hidden.clone()));
         assert_eq!((mtus(&tables), planned(&mut tables)), ([1450; 2], (1450, 1450, 1450)));
         assert_eq!(to_hidden(&mut tables), 1424, "clients may enter there");
+        assert_eq!(tables.plan().port(PortId(1)).unwrap().0.interface_mtu, 1450, "no endpoint is there");
         add(&mut tables, 1, 41, Some("240.0.0.9"));
         assert_eq!(mtus(&tables), [1424, 1450]);
 
@@ -269,7 +270,7 @@ mod tests {
         assert!(!tables.set_guards([(ip("192.0.2.3"), guard)].into()));
 
         assert_eq!((mtus(&tables), planned(&mut tables)), ([1424; 2], (1450, 1450, 1424)));
-        assert_eq!(tables.plan().port(PortId(1)).unwrap().0.announced_mtu(), 1424);
+        assert_eq!(tables.plan().port(PortId(1)).unwrap().0.interface_mtu, 1424);
         let network = &tables.networks[&id(1)];
         assert_eq!([1450, 1424, 1400].map(|mtu| tables.has_mtu(network, mtu)), [true, true, false]);
     }

@@ -224,6 +224,7 @@ impl Tables {
         let published = self.cache.published.as_ref().and_then(|published| published.by_network.get(&network.id));
         plan::NetworkPlanSpec {
             mtu: self.underlay.configured_mtu(network),
+            interface_mtu: Some(self.mtu(network)),
             subnets: network.subnets(),
             multicast: network.multicast(),
             ports,

@@ -49,7 +49,6 @@ use super::shard::ShardId;
 use super::stats::encryption::EncryptionCounters;
 use super::stats::traffic::TrafficMeter;
 use crate::core::stand_in::stand_in;
-use crate::wire::frame::SMALLEST_MTU_V6;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -387,6 +386,8 @@ pub struct RoutedSubnet {
 pub struct NetworkPlanSpec {
     /// The largest inner IP packet, in bytes.
     pub mtu: u16,
+    /// The MTU of new interfaces, if it may be lower than `mtu`.
+    pub interface_mtu: Option<u16>,
     pub subnets: Vec<RoutedSubnet>,
     /// Whether broadcast and multicast are flooded (`--opt multicast`).
     pub multicast: bool,
@@ -428,6 +429,8 @@ pub struct NetworkPlan {
     pub vni: Vni,
     /// The largest inner IP packet, in bytes.
     pub mtu: u16,
+    /// The MTU that DHCP and router advertisements give to VMs. New containers get the same.
+    pub interface_mtu: u16,
     pub subnets: Vec<RoutedSubnet>,
     /// The MAC at which the router answers, the same on every host.
     pub router_mac: Mac,
@@ -517,6 +520,7 @@ impl NetworkPlan {
         let mut network = NetworkPlan {
             vni,
             mtu: spec.mtu,
+            interface_mtu: spec.interface_mtu.unwrap_or(spec.mtu),
             router_mac: router_mac(&spec.subnets),
             subnets: spec.subnets,
             multicast: spec.multicast && !spec.isolated,
@@ -742,12 +746,6 @@ impl NetworkPlan {
     /// The largest inner IP packet that reaches a VTEP, in bytes.
     pub fn mtu_to(&self, vtep: IpAddr) -> u16 {
         if self.narrow.is_empty() { self.mtu } else { self.narrow_mtu_to(vtep) }
-    }
-
-    /// The MTU that VMs are told: it fits the path to each host, as far as IPv6's minimum allows.
-    pub fn announced_mtu(&self) -> u16 {
-        let narrowest = self.narrow.iter().map(|(_, mtu)| *mtu).min().unwrap_or(self.mtu);
-        narrowest.max(SMALLEST_MTU_V6).min(self.mtu)
     }
 
     #[cold]

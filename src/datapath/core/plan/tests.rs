@@ -27,6 +27,7 @@ fn subnet(net: &str, gateway: &str) -> RoutedSubnet {
 fn spec() -> NetworkPlanSpec {
     NetworkPlanSpec {
         mtu: 1450,
+        interface_mtu: None,
         subnets: vec![
             subnet("10.0.0.0/24", "10.0.0.254"),
             subnet("fd00::/64", "fd00::1"),

@@ -77,7 +77,7 @@ fn answer(network: &NetworkPlan, port: &LocalPort, message: &[u8]) -> Option<(Fr
         _ => return None,
     };
 
-    let mtu = network.announced_mtu().to_be_bytes();
+    let mtu = network.interface_mtu.to_be_bytes();
     // A network without egress (access to the outside) offers no default route, so the client needs a static route to
     // each of the network's other subnets.
     let routes = if network.has_egress() { Vec::new() } else { subnet_routes(network, gateway) };

@@ -56,7 +56,7 @@ fn options(network: &NetworkPlan) -> Vec<u8> {
     out.extend(network.router_mac.0);
     // 5: MTU.
     out.extend([5, 1, 0, 0]);
-    out.extend(u32::from(network.announced_mtu()).to_be_bytes());
+    out.extend(u32::from(network.interface_mtu).to_be_bytes());
     for subnet in &network.subnets {
         if let IpNet::V6(net) = subnet.net {
             // 3: Prefix Information, with valid and preferred lifetime.

@@ -117,6 +117,7 @@ fn spec() -> NetworkPlanSpec {
     let far = |host: Host, vtep| RemoteEndpoint { mac: host.mac, addresses: host.addresses(), vtep };
     NetworkPlanSpec {
         mtu: MTU,
+        interface_mtu: None,
         subnets: vec![
             subnet("10.0.1.0/24", "10.0.1.1"),
             subnet("10.0.2.0/24", "10.0.2.1"),
