@@ -13,12 +13,13 @@
 //! | `ingress_target`, `other_family` | where a published port leads, and for whom across address families |
 //! | `allowed` | addresses that containers may use besides their own |
 //! | `vip`, `backend`, `schedule` | virtual IPs, their backends, and the load balancer's lookup tables |
-//! | `deny_list` | the egress deny list |
+//! | `egress`, `deny_list` | the configuration of egress and ingress; the egress deny list |
 //! | `policy`, `judge` | the rules of local endpoints, and their verdicts |
 
 mod allowed;
 mod backend;
 mod deny_list;
+mod egress;
 mod endpoints;
 mod ingress_target;
 mod judge;
@@ -33,7 +34,7 @@ mod udp_sources;
 mod vip;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -44,7 +45,6 @@ use super::collections::map::{self, SeededMap};
 use super::collections::ranked_map::RankedMap;
 use super::hidden::HiddenHosts;
 use super::peer_guard::PeerGuard;
-use super::policy::LanSubnets;
 use super::shard::ShardId;
 use super::stats::encryption::EncryptionCounters;
 use super::stats::traffic::TrafficMeter;
@@ -55,6 +55,7 @@ use crate::wire::vxlan::Vni;
 pub use self::allowed::{AddressHolders, AllowedAddressTable};
 pub use self::backend::{BackendHealth, HostOutage, STALL_LIMIT, Scheduler, VipBackend};
 pub use self::deny_list::EgressDenyList;
+pub use self::egress::Egress;
 pub use self::endpoints::{ForwardingTables, PlannedEndpoint};
 pub use self::ingress_target::IngressTarget;
 pub use self::other_family::{OtherFamilyLimits, hides_client};
@@ -274,73 +275,6 @@ impl Plan {
     pub fn port(&self, id: PortId) -> Option<(&NetworkPlan, &LocalPort)> {
         let (network, index) = self.ports.get(id.0 as usize)?.as_ref()?;
         Some((network, network.ports.get(*index)?))
-    }
-}
-
-/// The configuration of egress and ingress: how packets leave and enter this host's networks.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Egress {
-    /// The edge's TAP.
-    pub port: PortId,
-    /// The TAP `vxmesh0`, through which processes of the host reach containers.
-    pub host: Option<PortId>,
-    /// The MAC of the edge's interface.
-    pub mac: Mac,
-    /// The egress deny list. The switch uses that of the sender's network, so the networks of one plan may differ
-    /// in [`EgressDenyList::allowed`].
-    pub rules: EgressDenyList,
-    /// Ingress targets, by the edge's listeners.
-    pub entrances: BTreeMap<u32, IngressTarget>,
-    /// The hairpin table: as `entrances`, by the address, port and protocol that containers connect to. An
-    /// unspecified address means all addresses of all hosts.
-    pub bindings: BTreeMap<(SocketAddr, u8), IngressTarget>,
-    /// The VTEPs of all hosts of the cluster. Clients outside may come through any of them.
-    pub hosts: Vec<IpAddr>,
-    /// The node id of each of `hosts`, by which a host is recognized at another address.
-    pub node_ids: Vec<[u8; 32]>,
-    /// The host's ports from which containers' UDP may leave.
-    pub udp_sources: Arc<UdpSourcePorts>,
-    pub other_family: Arc<OtherFamilyLimits>,
-    pub lan: LanSubnets,
-}
-
-impl Egress {
-    /// The new VTEPs of hosts that have changed their address since `before`, by their old ones. An address that
-    /// two nodes have named is left out: a member must not take another's clients along.
-    pub(crate) fn moved_hosts(&self, before: &[([u8; 32], IpAddr)]) -> BTreeMap<IpAddr, IpAddr> {
-        let present: BTreeMap<[u8; 32], IpAddr> = self.nodes().collect();
-
-        let mut moved = BTreeMap::new();
-        for (id, old) in before {
-            let Some(new) = present.get(id).filter(|new| *new != old) else { continue };
-            let old_holders = before.iter().filter(|(_, vtep)| vtep == old).count();
-            let was_new_taken = before.iter().any(|(_, vtep)| vtep == new);
-            if old_holders == 1 && !was_new_taken {
-                moved.insert(*old, *new);
-            }
-        }
-        moved
-    }
-
-    /// The node id and the VTEP of each host.
-    pub(crate) fn nodes(&self) -> impl Iterator<Item = ([u8; 32], IpAddr)> {
-        self.node_ids.iter().copied().zip(self.hosts.iter().copied())
-    }
-
-    /// Whether a TAP belongs to the edge process or to the host.
-    pub fn is_outside(&self, port: PortId) -> bool {
-        self.port == port || self.host == Some(port)
-    }
-
-    /// The target of a container's connection to a host's published port (hairpin).
-    pub fn binding(&self, to: SocketAddr, protocol: u8) -> Option<IngressTarget> {
-        if let Some(binding) = self.bindings.get(&(to, protocol)) {
-            return Some(*binding);
-        }
-        let any = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
-        let binding = self.bindings.get(&(SocketAddr::new(any, to.port()), protocol))?;
-        let is_to_host = self.hosts.contains(&to.ip()) || self.rules.own.contains(&to.ip());
-        if is_to_host { Some(*binding) } else { None }
     }
 }
 
