@@ -98,7 +98,7 @@ fn each_kind_of_pair_has_its_protection_on_the_wire() {
     }
 
     let notes = named("rented").0.api("GET", "/v1/status", &json!(null)).body["notes"].to_string();
-    assert!(notes.contains(&format!("frames to {} use public addresses", named("old").0.ns.name())), "{notes}");
+    assert!(notes.contains(&format!("traffic to {} may cross the internet", named("old").0.ns.name())), "{notes}");
 }
 
 fn switch_to(host: &mut Host, program: &Path) {

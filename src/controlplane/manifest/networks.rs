@@ -84,15 +84,14 @@ fn check_immutable(tables: &Tables, old: &NetworkRecord, spec: &NetworkSpec) -> 
     // Name all fields, so that a new one does not compile without a decision here.
     let NetworkSpec { vni, mtu, internal, encrypted, multicast, ip_range, gateways: _, subnets: _, labels: _ } = *spec;
     let range = old.pools.iter().find_map(|pool| pool.range).map_or("none".to_owned(), |range| range.to_string());
+    // A network without `--mtu` also has the MTU from before a path or a seal lowered it.
+    let other_mtu = mtu.filter(|mtu| old.mtu.is_some() || !tables.has_mtu(old, *mtu));
+
     // `change` describes a difference as text. It returns `None` if the values are equal, or if the manifest leaves the
     // setting out.
     let fields = [
         change("vni", old.vni, vni),
-        change(
-            "mtu",
-            old.mtu.unwrap_or_else(|| tables.mtu(old)),
-            mtu.filter(|mtu| old.mtu.is_some() || !tables.has_mtu(old, *mtu)),
-        ),
+        change("mtu", old.mtu.unwrap_or_else(|| tables.mtu(old)), other_mtu),
         change("internal", old.internal, internal),
         change("encrypted", old.encrypted(), encrypted),
         change("multicast", old.multicast(), multicast),

@@ -128,8 +128,7 @@ pub struct NodeState {
     no_session_since: BTreeMap<NodeId, Now>,
     /// Nodes that are down, whatever the fault, and since when.
     faulty_since: BTreeMap<NodeId, Now>,
-    /// The tag of each member, with this node's X25519 key and the member's. Its count of guesses outlasts each plan.
-    tag_locks: BTreeMap<NodeId, ([[u8; 32]; 2], Arc<TagLock>)>,
+    pair_tags: BTreeMap<NodeId, MemberTag>,
     /// How each member's endpoints are in the tables. `None` if they may differ.
     shown: BTreeMap<NodeId, Option<NodePresence>>,
     /// Networks, services and ranges of this node that have changed, and may need further writes.
@@ -143,6 +142,15 @@ pub struct NodeState {
     before: UndoLog,
     /// Records that have changed, without the cluster's entries.
     changes: DirtyRecords,
+}
+
+/// The tag of this node and a member. It is kept across plans, because it counts the guesses.
+#[derive(Debug)]
+struct MemberTag {
+    /// The X25519 keys from which the tag is derived.
+    own_key: [u8; 32],
+    member_key: [u8; 32],
+    lock: Arc<TagLock>,
 }
 
 /// What the records of another node's endpoints take from that node.
@@ -201,7 +209,7 @@ impl NodeState {
             has_remote_endpoint_changes: false,
             no_session_since: BTreeMap::new(),
             faulty_since: BTreeMap::new(),
-            tag_locks: BTreeMap::new(),
+            pair_tags: BTreeMap::new(),
             shown: BTreeMap::new(),
             unsettled: BTreeSet::new(),
             rules: RuleFollower::default(),

@@ -8,11 +8,10 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::peer_guard::{GuardMode, PeerGuard, TagLock};
 use vxmesh_datapath::core::policy::LanSubnets;
 
-use super::NodeState;
+use super::{MemberTag, NodeState};
 use crate::cluster::entry::NodeId;
 use crate::cluster::extensions::UnderlayProfile;
 use crate::cluster::protection::PathProtection;
-use crate::compact::CollectBTree;
 
 /// With these limits, a profile fits into an entry.
 const MAX_LISTED_MEMBERS: usize = 200;
@@ -23,7 +22,7 @@ impl NodeState {
         let replica = self.machine.replica();
         let identity = replica.identity();
         let own_key = replica.x25519_key_of(&replica.me()).unwrap_or_default();
-        self.tag_locks.retain(|id, (keys, _)| replica.x25519_key_of(id).is_some_and(|key| *keys == [own_key, key]));
+        self.pair_tags.retain(|id, tag| tag.own_key == own_key && replica.x25519_key_of(id) == Some(tag.member_key));
 
         let mut guards = BTreeMap::new();
         for (id, protection) in self.machine.protections() {
@@ -33,13 +32,15 @@ impl NodeState {
                 _ if protection.is_tagged() => GuardMode::Tagged,
                 _ => GuardMode::Standard,
             };
-            let node = replica.node(&id).filter(|_| self.machine.holds_its_vtep(&id));
-            let (Some(node), Some(key)) = (node, replica.x25519_key_of(&id)) else { continue };
+            let Some(node) = replica.node(&id).filter(|_| self.machine.holds_its_vtep(&id)) else { continue };
+            let Some(member_key) = replica.x25519_key_of(&id) else { continue };
 
-            let new_lock = || ([own_key, key], Arc::new(TagLock::new(identity.pair_tag(key))));
-            let (_, lock) = self.tag_locks.entry(id).or_insert_with(new_lock);
+            let tag = self.pair_tags.entry(id).or_insert_with(|| {
+                let lock = Arc::new(TagLock::new(identity.pair_tag(member_key)));
+                MemberTag { own_key, member_key, lock }
+            });
             let is_away = !self.machine.is_visible(now, &id);
-            guards.insert(node.vtep, PeerGuard { mode, is_away, lock: lock.clone() });
+            guards.insert(node.vtep, PeerGuard { mode, is_away, lock: tag.lock.clone() });
         }
         self.stale |= self.tables.set_guards(guards);
     }
@@ -47,13 +48,18 @@ impl NodeState {
     /// Lets `policy check` judge other hosts' containers as those hosts do.
     pub(super) fn apply_remote_lans(&mut self) {
         let replica = self.machine.replica();
-        let lan_of = |id| Some((replica.node(&id)?.vtep, LanSubnets(self.machine.underlay_profile_of(&id).lan)));
-        self.tables.remote_lans = replica.others().filter_map(lan_of).filter(|(_, lan)| !lan.0.is_empty()).into_map();
+        self.tables.remote_lans.clear();
+        for id in replica.others() {
+            let lan = self.machine.underlay_profile_of(&id).lan;
+            if let Some(node) = replica.node(&id).filter(|_| !lan.is_empty()) {
+                self.tables.remote_lans.insert(node.vtep, LanSubnets(lan));
+            }
+        }
     }
 
     /// The members from whose addresses too many wrong tags have come since this daemon's start.
     pub fn members_with_guessed_tags(&self) -> impl Iterator<Item = NodeId> {
-        self.tag_locks.iter().filter(|(_, (_, lock))| lock.is_spent()).map(|(id, _)| *id)
+        self.pair_tags.iter().filter(|(_, tag)| tag.lock.is_spent()).map(|(id, _)| *id)
     }
 
     /// This host's profile, given its own settings. See [`UnderlayProfile`] for those.

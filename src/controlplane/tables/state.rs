@@ -50,7 +50,7 @@ pub struct Tables {
     /// By the members' VTEPs. `None` until the cluster's entries have been read.
     pub(super) guards: Option<Arc<SeededMap<IpAddr, PeerGuard>>>,
     /// The LANs that other members have announced, by their VTEPs.
-    pub remote_lans: BTreeMap<IpAddr, LanSubnets>,
+    pub(crate) remote_lans: BTreeMap<IpAddr, LanSubnets>,
     /// The VTEPs among `guards` to which all frames are sealed.
     pub(super) sealed_peers: BTreeSet<IpAddr>,
     /// The counters of each network that was ever in a plan.

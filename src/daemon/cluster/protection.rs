@@ -41,8 +41,8 @@ impl Control {
         let old = listed(with(PathProtection::OldRelease { is_exposed: true }).map(|id| machine.name_of(id)));
         if !old.is_empty() {
             notes.push(format!(
-                "frames to {old} use public addresses, and are encrypted only on encrypted networks: upgrade to \
-                 0.11 there"
+                "traffic to {old} may cross the internet in plain text, except on encrypted networks: upgrade vxmesh \
+                 there to 0.11"
             ));
         }
 

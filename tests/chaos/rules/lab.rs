@@ -196,7 +196,7 @@ impl RuleLab {
 
     /// A connection that has carried a byte in each direction.
     pub(super) fn connect(&self, path: EgressPath) -> io::Result<TcpStream> {
-        // Only one interface has a way out, until the container makes another. The interface may not be there yet.
+        // Only one interface has a default route, unless the container adds one. The interface may not exist yet.
         let (device, number) = (path.network, path.network + 1);
         let route = format!("ip route replace default via 10.{number}.0.1 dev eth{device} metric 999{number}");
         self.containers[path.container].try_run(&route);
