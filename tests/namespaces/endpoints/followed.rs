@@ -56,6 +56,28 @@ fn a_named_container_has_its_endpoint_back() {
 }
 
 #[test]
+fn a_container_that_returns_has_its_default_route_on_the_same_network() {
+    need!(root());
+    let mut host = one_host();
+    let container = Netns::new("box");
+    // So many that a random order would hardly ever pass.
+    for number in 0..10 {
+        host.ok(&format!("network create n{number} --subnet 10.{number}.0.0/24"));
+        host.ok(&format!("attach n{number} --netns {} --name box --follow", container.name()));
+    }
+
+    end(&container);
+    wait_until("the endpoints go with the container", || host.endpoints().is_empty());
+    host.terminate();
+    start(&container);
+    host.restart();
+
+    wait_until("the endpoints are back", || host.endpoints().len() == 10);
+    let route = container.ip("route show default");
+    assert!(route.starts_with("default via 10.0.0.1 dev eth0"), "{route}");
+}
+
+#[test]
 fn a_container_that_starts_during_its_detach_stays_detached() {
     need!(root());
     need!(tool("cc"));

@@ -104,6 +104,25 @@ fn an_ipv6_stranger_has_a_public_stand_in_and_a_neighbour_is_the_gateway() {
 }
 
 #[test]
+fn a_stand_in_is_answered_on_a_network_without_the_default_route() {
+    need!(root());
+    let home = Home::new();
+    let (host, container) = (&home.lab.hosts[0], Netns::new("box"));
+    for (network, subnet) in [("first", "10.1.0.0/24"), ("second", "10.2.0.0/24")] {
+        host.ok(&format!("network create {network} --subnet {subnet}"));
+        wait_network(network, &home.lab.hosts.each_ref());
+    }
+    host.attach("first", &container, "");
+    let ports = format!("--publish 8080:{PORT} --publish 8080:{PORT}/udp");
+    host.ok(&format!("attach second --netns {} --name second {ports}", container.name()));
+    let _mirror = AddressMirror::start(&container);
+
+    for number in [1, 2] {
+        wait_seen_as(&home.stranger, v6(number), STRANGERS_STAND_IN);
+    }
+}
+
+#[test]
 fn an_ipv4_stranger_has_its_address_in_the_prefix_of_nat64() {
     need!(root());
     let home = Home::new();

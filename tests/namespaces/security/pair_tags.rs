@@ -5,11 +5,12 @@ use std::net::{IpAddr, UdpSocket};
 use nix::sys::socket::{setsockopt, sockopt};
 use serde_json::json;
 
+use crate::edge::basics::EgressLab;
 use support::cluster::{Container, all_ping, container};
 use support::fabric::Fabric;
 use support::frames::{IPV4, UDP, ethernet, ipv4, udp};
 use support::host::Host;
-use support::lab::wait_network;
+use support::lab::{UNDERLAY, wait_network};
 use support::on_wire::{OnWire, protection_reason, wait_protection};
 use support::problems::wait_named;
 use support::raw::PacketSocket;
@@ -137,4 +138,29 @@ fn a_path_that_drops_tags_makes_the_pair_seal() {
     wait_protection(&lab.hosts[0], &lab.hosts[1], "trusted");
     assert_eq!(lab.on_wire(), OnWire::Standard);
     all_ping(&[&lab.api, &lab.db]);
+}
+
+#[test]
+fn replies_to_a_former_member_stay_off_the_wire() {
+    need!(root());
+    let lab = EgressLab::<2>::new();
+    lab.network("");
+    let container = lab.container(0, "--publish 8080:80/udp");
+    let server = container.bind(|| UdpSocket::bind("0.0.0.0:80"));
+    server.set_nonblocking(true).unwrap();
+    let client = lab.outside.bind(|| UdpSocket::bind("0.0.0.0:0"));
+    wait_until("a client enters at the second host", || {
+        let _ = client.send_to(b"?", (Fabric::vtep(2), 8080));
+        server.peek_from(&mut [0]).is_ok()
+    });
+    let (_, seen) = server.recv_from(&mut [0]).unwrap();
+
+    let [host, leaving] = &lab.hosts;
+    leaving.ok("cluster leave --force");
+    wait_until("the member is gone", || host.nodes().len() == 1);
+
+    let (wire, before) = (PacketSocket::open(&host.ns, UNDERLAY), host.drops("no-session"));
+    server.send_to(MARK, seen).unwrap();
+    host.wait_drop("no-session", before, "a reply by the old return path");
+    assert!(!wire.has_heard(MARK));
 }
