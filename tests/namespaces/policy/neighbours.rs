@@ -103,22 +103,36 @@ fn an_ipv6_stranger_has_a_public_stand_in_and_a_neighbour_is_the_gateway() {
     }
 }
 
+/// The mirror's UDP socket has no address, so the route chooses the source of its replies.
 #[test]
 fn a_stand_in_is_answered_on_a_network_without_the_default_route() {
     need!(root());
-    let home = Home::new();
-    let (host, container) = (&home.lab.hosts[0], Netns::new("box"));
-    for (network, subnet) in [("first", "10.1.0.0/24"), ("second", "10.2.0.0/24")] {
-        host.ok(&format!("network create {network} --subnet {subnet}"));
-        wait_network(network, &home.lab.hosts.each_ref());
-    }
-    host.attach("first", &container, "");
-    let ports = format!("--publish 8080:{PORT} --publish 8080:{PORT}/udp");
-    host.ok(&format!("attach second --netns {} --name second {ports}", container.name()));
-    let _mirror = AddressMirror::start(&container);
+    let of_ipv4_client = format!("64:ff9b::{STRANGER_IPV4}");
+    for (subnets, clients_family, stand_in) in
+        [(["10.1.0.0/24", "10.2.0.0/24"], 1, STRANGERS_STAND_IN), (["fd01::/64", "fd02::/64"], 0, &of_ipv4_client)]
+    {
+        let home = Home::new();
+        let (host, container) = (&home.lab.hosts[0], Netns::new("box"));
+        let rules = || ["ip -4 rule", "ip -6 rule"].map(|line| container.try_run(line).out);
+        let before = rules();
+        if before.iter().any(String::is_empty) {
+            return support::skip("the kernel has no policy routing");
+        }
 
-    for number in [1, 2] {
-        wait_seen_as(&home.stranger, v6(number), STRANGERS_STAND_IN);
+        for (network, subnet) in ["first", "second"].into_iter().zip(subnets) {
+            host.ok(&format!("network create {network} --subnet {subnet}"));
+            wait_network(network, &home.lab.hosts.each_ref());
+        }
+        host.attach("first", &container, "");
+        let ports = format!("--publish 8080:{PORT} --publish 8080:{PORT}/udp");
+        host.ok(&format!("attach second --netns {} --name second {ports}", container.name()));
+        let _mirror = AddressMirror::start(&container);
+
+        for number in [1, 2] {
+            wait_seen_as(&home.stranger, addresses(number)[clients_family], stand_in);
+        }
+        host.ok("detach second --drain 0");
+        assert_eq!(rules(), before);
     }
 }
 

@@ -15,6 +15,9 @@
 //!
 //! The second kind follows the default route, which engines and containers move. It goes when a VPN or a gateway
 //! container takes over, which it would bypass. That takes a moment, so only an address with published ports gets it.
+//!
+//! A UDP server that listens on all addresses lets the route choose the source of its replies, so neither kind matches.
+//! Its replies to stand-ins have rules of their own.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -23,11 +26,13 @@ use std::ops::RangeInclusive;
 use ipnet::IpNet;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{RouteHeader, RouteMessage, RouteScope};
-use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange};
+use vxmesh_datapath::core::family::IpFamily;
+use vxmesh_datapath::core::stand_in::stand_in_range;
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::routes::{default_route, family, gateways_in, is_in_main_table, route_to};
-use super::{KernelLink, Netlink, errno, refused};
+use super::{KernelAddress, KernelLink, Netlink, errno, refused};
 use crate::host::error::{Error, failed};
 
 /// The priority of the kernel's rule for the main table.
@@ -118,12 +123,14 @@ impl Netlink {
     ) -> Result<(), Error> {
         let from = address.addr();
         let rules = self.list_rules(from)?;
-        let wanted = self.wanted_port_rules(link, from, needs, &rules)?;
+        let mut wanted = self.wanted_port_rules(link, from, needs, &rules)?;
+        wanted.extend(self.wanted_stand_in_rules(link, from, needs, &rules)?);
         if !wanted.is_empty() {
             self.fill_reply_table(link, address, gateway)?;
         }
 
-        let installed = Vec::from_iter(rules.into_iter().filter(|rule| is_port_rule_of(rule, from)));
+        let is_installed = |rule: &RuleMessage| is_port_rule_of(rule, from) || is_unbound_rule_of(rule, link.index);
+        let installed = Vec::from_iter(rules.into_iter().filter(is_installed));
         for wanted_rule in &wanted {
             if !installed.iter().any(|rule| is_same_rule(rule, wanted_rule)) {
                 self.add_rule(wanted_rule.clone())?;
@@ -159,6 +166,33 @@ impl Netlink {
         let wanted = neighbour_rules(table, from, needs);
         let is_possible = !wanted.is_empty() && !rules.is_empty() && self.has_usable_address(link, from)?;
         Ok(if is_possible { wanted } else { Vec::new() })
+    }
+
+    /// The rules for UDP replies to stand-ins from a socket without an address. Only an interface with one family has
+    /// such clients, and only one without the default route needs the rules.
+    fn wanted_stand_in_rules(
+        &self,
+        link: &KernelLink,
+        from: IpAddr,
+        needs: &ReplyNeeds<'_>,
+        rules: &[RuleMessage],
+    ) -> Result<Vec<RuleMessage>, Error> {
+        let is_dual_stack = needs.addresses.iter().any(|(address, _)| address.addr().is_ipv6() != from.is_ipv6());
+        let udp_ports = Vec::from_iter(needs.ports.iter().filter(|(protocol, _)| *protocol == Protocol::Udp));
+        // NAT64 has real servers at the stand-ins of IPv4 clients, so these rules must make way for a VPN too.
+        let would_bypass_vpn = from.is_ipv6() && !rules.iter().any(|rule| is_any_port_rule(rule, from));
+        if is_dual_stack || udp_ports.is_empty() || would_bypass_vpn || rules.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let has_default_route = self.current_default_route(from)?.is_some_and(|route| route.index == Some(link.index));
+        if has_default_route || !self.has_usable_address(link, from)? {
+            return Ok(Vec::new());
+        }
+
+        let (priority, table) = (priority_before(rules), REPLY_TABLE_BASE + link.index);
+        let wanted = udp_ports.into_iter().map(|ports| stand_in_rule(priority, table, from, ports));
+        Ok(wanted.take(MAX_NEIGHBOUR_RULES).collect())
     }
 
     /// Whether an address has neither the default route nor its rules for any port, because another program has rules,
@@ -257,7 +291,7 @@ impl Netlink {
     pub(crate) fn unroute_answers(&self, link: &KernelLink, addresses: &[IpAddr]) {
         for ip in addresses {
             let deleted = self.list_rules(*ip).and_then(|rules| {
-                let mut of_address = rules.into_iter().filter(|rule| reply_rule_source(rule) == Some(*ip));
+                let mut of_address = rules.into_iter().filter(|rule| is_rule_of(rule, link.index, *ip));
                 of_address.try_for_each(|rule| self.delete_listed_rule(rule))
             });
             // Without the address, its rules match no packet.
@@ -276,7 +310,8 @@ impl Netlink {
         let present = self.addresses()?;
 
         for rule in rules {
-            if reply_rule_source(&rule).is_some_and(|from| present.iter().all(|address| address.net.addr() != from)) {
+            let is_for = |address: &KernelAddress| is_rule_of(&rule, address.index, address.net.addr());
+            if reply_rule_source(&rule).is_some() && !present.iter().any(is_for) {
                 // It matches no packet, so a failure does no harm.
                 let _ = self.delete_listed_rule(rule);
             }
@@ -340,6 +375,17 @@ fn is_port_rule_of(rule: &RuleMessage, from: IpAddr) -> bool {
     reply_rule_source(rule) == Some(from) && is_port_rule(rule)
 }
 
+/// Whether a rule of any kind is for this address of the interface `ifindex`.
+fn is_rule_of(rule: &RuleMessage, ifindex: u32, address: IpAddr) -> bool {
+    reply_rule_source(rule) == Some(address) || is_unbound_rule_of(rule, ifindex)
+}
+
+/// Whether [`stand_in_rule`] has made a rule for IPv4. It has no address, so only its table tells its interface.
+fn is_unbound_rule_of(rule: &RuleMessage, ifindex: u32) -> bool {
+    let has_table = rule.attributes.contains(&RuleAttribute::Table(REPLY_TABLE_BASE + ifindex));
+    has_table && reply_rule_source(rule).is_some_and(|from| from.is_unspecified())
+}
+
 /// Whether [`any_port_rules`] has made a rule for this address.
 fn is_any_port_rule(rule: &RuleMessage, from: IpAddr) -> bool {
     reply_rule_source(rule) == Some(from) && !is_port_rule(rule)
@@ -383,6 +429,22 @@ fn neighbour_rules(table: u32, from: IpAddr, needs: &ReplyNeeds<'_>) -> Vec<Rule
         })
     });
     rules.take(MAX_NEIGHBOUR_RULES).collect()
+}
+
+/// The rule for replies to stand-ins whose source address the kernel has yet to choose.
+fn stand_in_rule(priority: u32, table: u32, own: IpAddr, ports: &ReplyPorts) -> RuleMessage {
+    // IPv4 looks such a packet up as one from 0.0.0.0. IPv6 tries the address that the rule's route would give it.
+    let (from, flags) = match own {
+        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), RuleFlags::empty()),
+        IpAddr::V6(_) => (own, RuleFlags::FindSaddr),
+    };
+    let stand_ins = stand_in_range(IpFamily::of(own));
+
+    let mut rule = port_rule(priority, table, from, ports);
+    rule.header.flags = flags;
+    rule.header.dst_len = stand_ins.prefix_len();
+    rule.attributes.push(RuleAttribute::Destination(stand_ins.network()));
+    rule
 }
 
 fn source_rule(priority: u32, table: u32, from: IpAddr) -> RuleMessage {
