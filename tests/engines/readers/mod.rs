@@ -85,7 +85,7 @@ fn only_readers_read_and_of_other_hosts_only_what_shares_a_network() {
 
     let details = "--env PASSWORD=secret --label traefik.http.x=rule --expose 81";
     b.run(&format!("{RUN} --name far --network private {details} busybox web; docker network connect proxy far"));
-    b.run(&format!("{RUN} --name db --network private busybox sleep 999"));
+    b.run(&format!("{RUN} --name vault --network private busybox sleep 999"));
     a.run(&format!("{RUN} --name reader --network proxy --publish 8080:80 {READER_LABEL} busybox sleep 999"));
     a.run(&format!("{RUN} --name typo --network proxy --label vxmesh.dockerapi=read-only busybox sleep 999"));
     a.run(&format!("{RUN} --name on-host --network host {READER_LABEL} busybox sleep 999"));
@@ -103,7 +103,7 @@ fn only_readers_read_and_of_other_hosts_only_what_shares_a_network() {
     let networks = json!({ "proxy": { "NetworkID": id, "IPAddress": on_proxy["IPAddress"], "GlobalIPv6Address": "" } });
     assert_eq!(far["NetworkSettings"], json!({ "Networks": networks, "Ports": { "81/tcp": null } }));
     assert_eq!(far["Config"], json!({ "Labels": { "traefik.http.x": "rule" } }));
-    assert!(!far.to_string().contains("secret") && get(a, "reader", "/containers/db/json").is_none());
+    assert!(!far.to_string().contains("secret") && get(a, "reader", "/containers/vault/json").is_none());
 
     check_allowlist(a);
 
