@@ -101,7 +101,7 @@ fn outer_headers_are_rfc_7348s() {
     let filter = format!("ip src {}", Family::V4.vtep(1));
     let capture = Capture::start(&lab.far, UNDERLAY, &filter);
     lab.ours.ping(KERNELS);
-    connect_many(&lab.ours, &lab.kernels, KERNELS.into(), 16);
+    connect_many(&lab.ours, &lab.kernels, KERNELS.into(), 64);
     transfer(&lab.ours, &lab.kernels, KERNELS, 4 << 20);
     let packets = capture.fields(&[
         "udp.dstport",
