@@ -1,6 +1,7 @@
 //! The API through its socket, with the real data plane on loopback. Nothing
 //! here needs root: no interface is made.
 
+mod descriptions;
 mod jobs;
 mod large_network;
 mod swarms;

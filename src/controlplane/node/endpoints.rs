@@ -74,23 +74,26 @@ impl NodeState {
         Ok(self.tables.network(&network.to_string())?.clone())
     }
 
-    /// Publishes a local endpoint with what dockerd has `told` of its labelled container.
+    /// Publishes a local endpoint with what dockerd has `told` of its labelled container, and with `given`.
     pub fn describe_labelled_backend(
         &mut self,
         now: Now,
         endpoint: &EndpointRecord,
         told: &LabelledBackend,
+        mut given: EndpointPolicy,
     ) -> Result<(), Refusal> {
         let derived = self.derive_labelled_backend(endpoint, told);
         if self.labelled_backend(&endpoint.id) != Some(told) {
             self.change_attachment(&endpoint.id, |attachment| attachment.backend = Some(Box::new(told.clone())));
         }
 
-        // This label must come with the names, which block the service's creation without it. The others follow later,
-        // or are there already.
-        let mut labels = self.tables.labels_of(&endpoint.id).cloned().unwrap_or_default();
+        // This label must come with the names, which block the service's creation without it. That also applies if the
+        // container's own labels are refused, or have no room.
+        let mut labels = given.labels.clone();
+        if labels.is_empty() {
+            labels = self.tables.labels_of(&endpoint.id).cloned().unwrap_or_default();
+        }
         let is_new = labels.insert(BACKEND_OF_LABEL.to_owned(), told.service.clone()).is_none();
-        let mut given = EndpointPolicy::default();
         if is_new && check_labels(&labels).is_ok() {
             given.labels = labels;
         }

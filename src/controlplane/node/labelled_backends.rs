@@ -6,12 +6,19 @@
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::balance::BackendHealth;
 
-use super::{LabelledBackend, NodeState};
+use super::{EngineLabels, LabelledBackend, NodeState};
 use crate::tables::{DEFAULT_BACKEND_WEIGHT, EndpointRecord, Id, ServiceMembership, ServiceRecord};
 
 impl NodeState {
     pub fn labelled_backend(&self, endpoint: &Id) -> Option<&LabelledBackend> {
         self.attachments.get(endpoint)?.backend.as_deref()
+    }
+
+    /// The state of a local backend whose engine reports `health`. While its traffic waits for its labels, it is not
+    /// ready: clients would hang, and other hosts could not know its rules.
+    pub fn health_unless_paused(&self, endpoint: &Id, health: BackendHealth) -> BackendHealth {
+        let is_paused = self.attachments.get(endpoint).is_some_and(|it| it.labels == EngineLabels::Awaited);
+        if is_paused && health == BackendHealth::Ready { BackendHealth::Starting } else { health }
     }
 
     /// Lets this host's labelled containers join or leave a service that was created, changed or removed. Publishes
@@ -69,10 +76,11 @@ impl NodeState {
         service: &ServiceRecord,
     ) -> BackendHealth {
         let was_ready = self.labelled_backend(&old.id).is_some_and(|known| known.health == BackendHealth::Ready);
-        match &old.service {
-            _ if labelled.health != BackendHealth::Ready => labelled.health,
+        let health = self.health_unless_paused(&old.id, labelled.health);
+        match old.service.as_ref().filter(|membership| was_ready && membership.service == service.id) {
+            _ if health != BackendHealth::Ready => health,
             // Keep the result of the service's check, and the drain of a `detach`.
-            Some(membership) if was_ready && membership.service == service.id => membership.standing,
+            Some(membership) if membership.standing != BackendHealth::Starting => membership.standing,
             _ => service.initial_health(),
         }
     }

@@ -21,14 +21,19 @@ impl NodeState {
 
     /// Reads rules as people write them. A name that nothing has yet is fine: its container may come later.
     pub fn resolve_rules(&self, specs: &[RuleSpec]) -> Result<Vec<Rule>, Refusal> {
+        self.resolve_rules_with_names(specs, &[])
+    }
+
+    /// As [`NodeState::resolve_rules`], for rules that are stored together with a container's `new_names`.
+    pub fn resolve_rules_with_names(&self, specs: &[RuleSpec], new_names: &[String]) -> Result<Vec<Rule>, Refusal> {
         let mut rules = Vec::new();
         let mut names = None;
         for RuleSpec { action, direction, target, dry_run, .. } in specs {
             for written in parse_rule_targets(*action, target).map_err(Refusal::Invalid)? {
                 let target = match written.target.peer {
-                    Peer::Name(_) | Peer::Domain(_) => {
-                        names.get_or_insert_with(|| self.tables.peer_names()).resolve(*direction, written)
-                    }
+                    Peer::Name(_) | Peer::Domain(_) => names
+                        .get_or_insert_with(|| self.tables.peer_names().with(new_names))
+                        .resolve(*direction, written),
                     _ => written.target,
                 };
                 let rule = Rule { action: *action, direction: *direction, target, dry_run: *dry_run };

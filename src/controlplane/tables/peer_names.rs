@@ -28,6 +28,12 @@ impl Tables {
 }
 
 impl PeerNames {
+    /// Adds names of containers that the tables do not have yet.
+    pub(crate) fn with(mut self, names: &[String]) -> PeerNames {
+        self.names.extend(names.iter().map(|name| name.to_ascii_lowercase()));
+        self
+    }
+
     /// What a target means at present.
     pub fn resolve(&self, direction: Direction, WrittenTarget { target, has_kind }: WrittenTarget) -> Target {
         let is_host_a_name = self.names.contains(HOST_WORD) || self.networks.contains(HOST_WORD);

@@ -158,10 +158,10 @@ fn health_of<'a>(
 }
 
 /// Docker runs a container's HEALTHCHECK itself. The service's check counts only for a labelled container that passes
-/// it, and never for a task of Swarm.
+/// it and is not paused for its labels, and never for a task of Swarm.
 fn engine_decides_health(state: &DaemonState, id: &Id) -> bool {
     match state.node.labelled_backend(id) {
-        Some(told) => told.health != BackendHealth::Ready,
+        Some(told) => state.node.health_unless_paused(id, told.health) != BackendHealth::Ready,
         None => state.node.attachments.get(id).is_some_and(|attachment| attachment.engine),
     }
 }

@@ -2,6 +2,7 @@
 //! engine chooses ids, names and addresses.
 
 pub(crate) mod bridge_subnet;
+pub(crate) mod description;
 mod gateway;
 mod host_access;
 pub(crate) mod labels;
@@ -80,19 +81,6 @@ pub struct EngineInterface {
     pub gateways: Vec<IpAddr>,
     /// The network's other subnets, each with the gateway that leads there.
     pub routes: Vec<(IpNet, IpAddr)>,
-}
-
-/// An engine's description of a running container.
-#[derive(Clone, Debug)]
-pub struct ContainerDescription {
-    /// The container's name.
-    pub name: String,
-    /// Additional DNS names on this network.
-    pub aliases: Vec<String>,
-    /// The container's id.
-    pub container: String,
-    /// The container's service, and the container's state there.
-    pub service: Option<(Id, BackendHealth)>,
 }
 
 impl Control {
@@ -356,7 +344,7 @@ impl Control {
             let Some(endpoint) = state.endpoint_here(id).cloned() else { return Ok(()) };
             if let Some(known) = state.node.labelled_backend(id) {
                 let told = LabelledBackend { health: BackendHealth::Draining, ..known.clone() };
-                return Ok(state.node.describe_labelled_backend(self.now(), &endpoint, &told)?);
+                return Ok(state.node.describe_labelled_backend(self.now(), &endpoint, &told, Default::default())?);
             }
             if let Some(membership) = endpoint.service.clone() {
                 let service = Some(ServiceMembership { standing: BackendHealth::Draining, ..membership });
@@ -476,34 +464,6 @@ impl Control {
                 state.node.derive_endpoint(self.now(), &endpoint, Default::default())?;
             }
             Ok(())
-        })
-    }
-
-    /// Updates a local endpoint with what the engine has `told` of its container: its name, aliases and service. Since
-    /// the container's id is now known, the endpoint also gets the rules that are kept under that id.
-    pub fn describe(&self, id: &Id, told: &ContainerDescription) -> Result<(), Error> {
-        self.change(|state| {
-            let Some(old) = state.endpoint_here(id) else { return Ok(()) };
-            let membership = told.service.as_ref().map(|(service, standing)| ServiceMembership {
-                service: *service,
-                weight: 1,
-                standing: *standing,
-            });
-
-            let known = EndpointRecord { container: Some(told.container.clone()), service: membership, ..old.clone() };
-            let described = state.node.tables.with_engine_names(known, &told.name, &told.aliases);
-            Ok(state.node.derive_endpoint(self.now(), &described, Default::default())?)
-        })
-    }
-
-    /// As [`Control::describe`], for a container whose label makes it a backend. `container` is its id.
-    pub(crate) fn describe_labelled(&self, id: &Id, container: &str, told: &LabelledBackend) -> Result<(), Error> {
-        self.change(|state| {
-            let Some(old) = state.endpoint_here(id) else { return Ok(()) };
-            let known = EndpointRecord { container: Some(container.to_owned()), ..old.clone() };
-            // The health checker must follow Docker's check, also if the endpoint's entry stays the same.
-            self.backends_changed.notify_one();
-            Ok(state.node.describe_labelled_backend(self.now(), &known, told)?)
         })
     }
 

@@ -68,7 +68,7 @@ impl Control {
     /// before [`Control::restore_taps`], so that no frame passes without them.
     pub(in crate::daemon) fn migrate_followed_policies(&self) -> Result<(), Error> {
         self.reattacher.merge_policy_copies(|id, labels, rules, rate| {
-            let Err(e) = self.apply_labels(id, labels, rules, rate) else { return };
+            let Err(e) = self.restore_labels(id, &labels, rules, rate) else { return };
 
             // The container must not run without its rules. The reattacher tries again, and `status` says why it fails.
             let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return };

@@ -121,7 +121,7 @@ fn a_labelled_backend_is_told_what_keeps_its_clients_away() {
     let endpoint = node.tables.get_endpoint(&ENDPOINT).unwrap().clone();
     let told =
         LabelledBackend { service: "shop".into(), name: "pod".into(), aliases: vec![], health: BackendHealth::Ready };
-    node.describe_labelled_backend(NODE_TIME, &endpoint, &told).unwrap();
+    node.describe_labelled_backend(NODE_TIME, &endpoint, &told, Default::default()).unwrap();
     assert!(problem(&mut node).ends_with("`vxmesh service create shop --network web`"));
 
     let published = vec![serde_json::from_str(r#"{"target": 80}"#).unwrap()];

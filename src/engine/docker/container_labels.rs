@@ -12,10 +12,10 @@ use super::api::DockerApiError;
 use super::ids::ContainerId;
 use super::inspect::{ContainerConfig, ContainerInspect, service_of_label};
 use super::state::DockerDriver;
+use crate::daemon::endpoints::engine::description::ContainerLabels;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::engine::labels;
 use crate::engine::settings::{EngineSettings, SettingSource, pairs};
-use crate::host::thread_pools::blocking;
 
 /// Compose keeps a container whose file has not changed.
 const RECREATE: &str = "recreate the container, as with `docker compose up -d --force-recreate`";
@@ -38,37 +38,16 @@ pub(super) enum ServiceLabel {
 }
 
 impl DockerDriver {
-    /// Applies a container's labels to its endpoint, which lets its traffic flow. If they are refused, pauses the
-    /// endpoint instead. Records the refusal, or a label that was left out, for `status`.
-    pub(super) async fn apply_labels(&self, container: &ContainerInspect, network: Id, endpoint: Id) {
-        let name = container.name.trim_start_matches('/');
-        let problem = match self.try_labels(container, network, endpoint).await {
-            Ok(label_left_out) => label_left_out,
-            Err(why) => {
-                let control = self.control.clone();
-                if let Err(e) = blocking(move || control.pause_for_labels(&endpoint)).await {
-                    tracing::warn!("cannot pause container {name}: {e}");
-                }
-                Some(codes::labels_refused(name, abridge(&why)))
-            }
-        };
-        self.update_record(&container.id, |record| match problem {
-            Some(problem) => record.label_problems.insert(endpoint, problem),
-            None => record.label_problems.remove(&endpoint),
-        });
-    }
-
-    /// Applies a container's Docker labels to `endpoint`, its interface on `network`: the labels themselves, by which
+    /// Reads a container's Docker labels for `endpoint`, its interface on `network`: the labels themselves, by which
     /// rules can select it, and the firewall rules and the bandwidth limit that they ask for.
     ///
-    /// Returns `Some` problem, for `status` to show, if that has succeeded but a label was left out. An error means
-    /// that the labels were not applied.
-    async fn try_labels(
+    /// Also returns a problem, for `status` to show, if a label was left out. An error says why the labels are refused.
+    pub(super) async fn read_labels(
         &self,
         container: &ContainerInspect,
         network: Id,
         endpoint: Id,
-    ) -> Result<Option<ActiveProblem>, String> {
+    ) -> Result<(ContainerLabels, Option<ActiveProblem>), String> {
         let name = container.name.trim_start_matches('/');
         let mut accepted = container.config.labels.clone();
         let mut problem = None;
@@ -103,9 +82,7 @@ impl DockerDriver {
             problem = Some(codes::labels_too_many(name, abridge(&format!("{key:?}"))));
         }
 
-        let control = self.control.clone();
-        blocking(move || control.apply_labels(&endpoint, labels, &rules, rate)).await.map_err(|e| e.to_string())?;
-        Ok(problem)
+        Ok((ContainerLabels::Accepted { labels, rules, rate }, problem))
     }
 
     pub(super) async fn service_label(&self, container: &ContainerInspect) -> Result<ServiceLabel, String> {

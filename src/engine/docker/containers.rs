@@ -10,8 +10,8 @@ use nix::sys::signal::Signal;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::LabelledBackend;
 use vxmesh_controlplane::tables::Id;
+use vxmesh_datapath::core::limits::abridge::abridge;
 
 use super::api::DockerApiError;
 use super::container_labels::ServiceLabel;
@@ -21,7 +21,9 @@ use super::inspect::{ContainerInspect, DockerEndpointSettings};
 use super::running_list::RunningContainer;
 use super::state::DockerDriver;
 use super::{ids, paths};
-use crate::daemon::endpoints::engine::ContainerDescription;
+use crate::daemon::endpoints::engine::description::{
+    ContainerDescription, ContainerLabels, ContainerService, DescribeError,
+};
 use crate::daemon::monitor::problem::codes;
 use crate::daemon::monitor::supervisor::Job;
 use crate::host::error::Error;
@@ -281,16 +283,22 @@ impl DockerDriver {
             _ = self.complete_late_interface(endpoint).await;
         }
 
-        match self.describe_endpoint(endpoint, name, container, joined).await {
-            // A new container's traffic may be paused until its labels are applied. So they come last, when the rules
-            // of its service and the restored rules are in force.
-            Ok(()) => self.apply_labels(container, network, endpoint).await,
-            Err(e) => {
+        let (labels, label_problem) = match self.read_labels(container, network, endpoint).await {
+            Ok(accepted) => accepted,
+            Err(why) => (ContainerLabels::Refused, Some(codes::labels_refused(name, abridge(&why)))),
+        };
+        let problem = match self.describe_endpoint(endpoint, name, container, joined, labels).await {
+            Ok(()) => label_problem,
+            Err(DescribeError::LabelsRefused(e)) => Some(codes::labels_refused(name, abridge(&e.to_string()))),
+            Err(DescribeError::Undescribed(e)) => {
                 tracing::warn!("cannot update the DNS names and rules of container {name}: {e}");
-                let problem = codes::container_undescribed(name, e);
-                self.update_record(&container.id, |record| record.label_problems.insert(endpoint, problem));
+                Some(codes::container_undescribed(name, e))
             }
-        }
+        };
+        self.update_record(&container.id, |record| match problem {
+            Some(problem) => record.label_problems.insert(endpoint, problem),
+            None => record.label_problems.remove(&endpoint),
+        });
     }
 
     /// Tells the daemon what dockerd knows of the container `name` at `endpoint`: its id, DNS names, service and
@@ -302,14 +310,20 @@ impl DockerDriver {
         name: &str,
         container: &ContainerInspect,
         joined: &DockerEndpointSettings,
-    ) -> Result<(), Error> {
-        let service_label = self.service_label(container).await.map_err(Error::Failed)?;
+        labels: ContainerLabels,
+    ) -> Result<(), DescribeError> {
+        let service =
+            match self.service_label(container).await.map_err(|e| DescribeError::Undescribed(Error::Failed(e)))? {
+                ServiceLabel::Joins(service) => Some(ContainerService::Labelled(service)),
+                _ => container.service().map(ContainerService::Swarm),
+            };
         let health = self.backend_health(container, &endpoint);
         let description = ContainerDescription {
             name: name.to_owned(),
             aliases: joined.aliases.iter().chain(&joined.names).flatten().cloned().collect(),
             container: container.id.to_string(),
-            service: container.service().map(|service| (service, health)),
+            service: service.map(|service| (service, health)),
+            labels,
         };
 
         let control = self.control.clone();
@@ -319,11 +333,10 @@ impl DockerDriver {
         blocking(move || {
             // Grant that access first: once a container is described, its packets to the host are rejected without it.
             control.open_host_to(&endpoint, has_host_gateway, &resolvers)?;
-            let ServiceLabel::Joins(service) = service_label else { return control.describe(&endpoint, &description) };
-            let ContainerDescription { name, aliases, container, .. } = description;
-            control.describe_labelled(&endpoint, &container, &LabelledBackend { service, name, aliases, health })
+            Ok(control.describe(&endpoint, &description))
         })
         .await
+        .map_err(DescribeError::Undescribed)?
     }
 
     /// Drains a container that got a stop signal: its service sends it no new connections. If it still runs after

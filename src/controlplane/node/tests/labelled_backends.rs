@@ -23,7 +23,7 @@ fn endpoint(host: &NodeState, n: u8) -> EndpointRecord {
 fn describe(host: &mut NodeState, n: u8, name: &str, label: &str, health: BackendHealth) {
     let known = EndpointRecord { container: Some(format!("c{n}").repeat(32)), ..endpoint(host, n) };
     let told = LabelledBackend { service: label.into(), name: name.into(), aliases: vec!["api".into()], health };
-    host.describe_labelled_backend(NOW, &known, &told).unwrap();
+    host.describe_labelled_backend(NOW, &known, &told, EndpointPolicy::default()).unwrap();
     host.update_tables(NOW);
 }
 

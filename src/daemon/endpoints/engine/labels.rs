@@ -4,13 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::{EndpointPolicy, EngineLabels, GivenSettings, Sandbox};
+use vxmesh_controlplane::node::{EngineLabels, Sandbox};
 use vxmesh_controlplane::tables::Id;
-use vxmesh_datapath::core::limits::bandwidth::Bandwidth;
-use vxmesh_datapath::core::policy::{Labels, RuleSpec, Subject};
+use vxmesh_datapath::core::policy::Subject;
 
 use crate::daemon::Control;
-use crate::daemon::endpoints::attach::port_limits;
 use crate::host::error::Error;
 use crate::host::storage::store::ENGINE_STATE;
 
@@ -54,91 +52,6 @@ impl StoredLabels {
 }
 
 impl Control {
-    /// Gives a local endpoint its container's labels, rules and rate, and then lets its traffic pass.
-    pub(crate) fn apply_labels(
-        &self,
-        id: &Id,
-        labels: Labels,
-        rules: &[RuleSpec],
-        rate: Bandwidth,
-    ) -> Result<(), Error> {
-        let (label_state, has_label_rules) = {
-            let node = &self.lock().node;
-            (node.attachments.get(id).map(|attachment| attachment.labels), node.tables.has_label_rules())
-        };
-        // Apply the labels only once. They never change, and a second time would bring back rules that `policy rm` has
-        // removed since.
-        if matches!(label_state, None | Some(EngineLabels::Applied)) {
-            return Ok(());
-        }
-
-        // `Unread` means that no traffic waits for the labels. If they bring no rules or rate either, nothing else
-        // needs to be stored.
-        let has_only_labels = label_state == Some(EngineLabels::Unread) && rules.is_empty() && rate.is_unlimited();
-        if has_only_labels && labels.is_empty() {
-            return Ok(());
-        }
-
-        if let Err(e) = self.store_labels(id, labels, rules, rate) {
-            // The container must not go without its labels if some rule selects by label, since that would miss it.
-            if has_label_rules {
-                return Err(e);
-            }
-            // The cluster's tables or the disk may be full. No rule misses the labels, so the container goes without.
-            if has_only_labels {
-                tracing::debug!("cannot apply an endpoint's labels: {e}");
-            } else {
-                self.store_labels(id, Labels::new(), rules, rate)?;
-            }
-        }
-
-        self.sync_limits(id);
-        self.log_notes_on_specs(&Subject::Endpoint(*id), rules);
-        Ok(())
-    }
-
-    /// Stores an endpoint's labels, rules and rate in one change, unless it has been detached meanwhile.
-    fn store_labels(&self, id: &Id, labels: Labels, rules: &[RuleSpec], rate: Bandwidth) -> Result<(), Error> {
-        self.change(|state| {
-            let node = &mut state.node;
-            if !node.attachments.contains_key(id) {
-                return Ok(());
-            }
-
-            let endpoint = node.tables.endpoint(&id.to_string())?.clone();
-            let given = EndpointPolicy { labels, rules: node.resolve_rules(rules)? };
-            node.derive_endpoint(self.now(), &endpoint, given)?;
-            node.change_attachment(id, |attachment| {
-                attachment.labels = EngineLabels::Applied;
-                attachment.rate = attachment.rate.or(rate);
-                attachment.given = Some(GivenSettings::new(rules, None));
-            });
-            Ok(())
-        })
-    }
-
-    /// Stops a local endpoint's traffic, unless its labels are in force.
-    pub(crate) fn pause_for_labels(&self, id: &Id) -> Result<(), Error> {
-        if self.lock().node.attachments.get(id).is_none_or(|attachment| attachment.labels != EngineLabels::Unread) {
-            return Ok(());
-        }
-        let paused = self.change_without_rollback(|state| {
-            state.node.change_attachment(id, |attachment| attachment.labels = EngineLabels::Awaited);
-            Ok(())
-        });
-        self.sync_limits(id);
-        paused
-    }
-
-    /// Tells the data plane and DNS of an endpoint's new limits. The plan with its rules is there before.
-    fn sync_limits(&self, id: &Id) {
-        let state = self.lock();
-        if let Some(port) = state.node.tables.port(id) {
-            self.dataplane.limit_port(port, port_limits(&state, id));
-        }
-        self.dns.update_pauses(&state.node);
-    }
-
     /// The endpoints of this host's engine.
     pub(crate) fn engine_endpoints(&self) -> BTreeSet<Id> {
         self.lock().node.attachments.iter().filter(|(_, attachment)| attachment.engine).map(|(id, _)| *id).into_set()
