@@ -35,6 +35,7 @@ impl Tables {
             return false;
         }
 
+        self.policy.has_changed = true;
         match &subject {
             Subject::Endpoint(id) => self.mark_policy_stale(*id),
             _ => self.policy.stale.extend(self.ports.keys()),
@@ -69,6 +70,7 @@ impl Tables {
             self.cache.touch_network(&endpoint.network);
         }
 
+        self.policy.has_changed |= self.has_label_rules();
         self.mark_policy_stale(id);
         true
     }

@@ -17,6 +17,8 @@ use super::{EndpointRecord, Id};
 pub(super) struct PolicyState {
     /// Only subjects that have rules. The subject itself may be unknown.
     pub(super) sets: BTreeMap<Subject, Arc<RuleSet>>,
+    /// Whether the rules of any endpoint, also of another host's, may have changed since the last plan.
+    pub(super) has_changed: bool,
     /// Only endpoints that have labels.
     pub(super) labels: EndpointLabels,
     /// The local endpoints that have a TAP and rules.

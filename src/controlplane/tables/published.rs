@@ -288,6 +288,10 @@ impl Tables {
 
     /// Brings the published ports of all networks' endpoints up to date, and invalidates the networks that change.
     pub(super) fn refresh_published(&mut self) {
+        if std::mem::take(&mut self.policy.has_changed) || self.has_port_changes() {
+            self.refresh_other_family_limits();
+        }
+
         let mut cache = match self.cache.published.take() {
             Some(cache) => cache,
             None => {

@@ -20,9 +20,19 @@ const MAX_RUMOURS: usize = 8192;
 #[derive(Clone, Debug, Default)]
 pub(super) struct GossipQueue {
     pending: BTreeMap<EntryKey, PendingGossip>,
-    /// The keys of `pending`, the least gossiped first. Among equals, admissions come before the other entries of their
-    /// nodes.
-    order: BTreeSet<(usize, EntryKey)>,
+    /// The keys of `pending`, in the order in which they are sent.
+    order: BTreeSet<GossipTurn>,
+}
+
+/// An entry's place in the queue: the least gossiped come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct GossipTurn {
+    times: usize,
+    /// An endpoint follows its rules and labels, although their keys are greater. They may not fit into one datagram,
+    /// and a host that had only the endpoint would send it clients whom the rules refuse.
+    is_live_endpoint: bool,
+    /// Admissions come before the other entries of their nodes.
+    key: EntryKey,
 }
 
 /// The state of an entry that is being gossiped.
@@ -31,6 +41,13 @@ struct PendingGossip {
     times: usize,
     /// Bytes on the wire. Measuring many entries each time would take longer than all the rest.
     len: usize,
+    is_live_endpoint: bool,
+}
+
+impl PendingGossip {
+    fn turn(self, key: EntryKey) -> GossipTurn {
+        GossipTurn { times: self.times, is_live_endpoint: self.is_live_endpoint, key }
+    }
 }
 
 /// The entries that are chosen for one round of gossip.
@@ -79,9 +96,10 @@ impl GossipRound {
 impl GossipQueue {
     /// Starts to gossip an entry, or starts anew.
     pub(super) fn add(&mut self, entry: &SignedEntry) {
-        self.put(entry.key, PendingGossip { times: 0, len: encoded_len(entry) });
+        let is_live_endpoint = matches!(entry.key, EntryKey::Endpoint(..)) && entry.body.is_some();
+        self.put(entry.key, PendingGossip { times: 0, len: encoded_len(entry), is_live_endpoint });
         if self.order.len() > MAX_RUMOURS
-            && let Some((_, key)) = self.order.pop_last()
+            && let Some(GossipTurn { key, .. }) = self.order.pop_last()
         {
             self.pending.remove(&key);
         }
@@ -90,7 +108,7 @@ impl GossipQueue {
     fn put(&mut self, key: EntryKey, rumour: PendingGossip) {
         self.remove(&key);
         self.pending.insert(key, rumour);
-        self.order.insert((rumour.times, key));
+        self.order.insert(rumour.turn(key));
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -103,7 +121,7 @@ impl GossipQueue {
 
     pub(super) fn remove(&mut self, key: &EntryKey) {
         if let Some(rumour) = self.pending.remove(key) {
-            self.order.remove(&(rumour.times, *key));
+            self.order.remove(&rumour.turn(*key));
         }
     }
 
@@ -124,7 +142,7 @@ impl GossipQueue {
         targets: usize,
     ) -> (Vec<Vec<SignedEntry>>, Vec<SignedEntry>) {
         let mut round = GossipRound::new(budget);
-        for (_, key) in &self.order {
+        for GossipTurn { key, .. } in &self.order {
             let Some(entry) = entries.get(key).filter(|entry| tellable(entry)) else { continue };
             let len = self.pending.get(key).map_or(0, |queued| queued.len);
             if !round.try_add(entry, len) {
@@ -147,8 +165,8 @@ impl GossipQueue {
     fn count_transmissions(&mut self, key: EntryKey, targets: usize, hosts: usize) {
         let limit = MAX_GOSSIP_TRANSMISSIONS.min(2 * (hosts.max(2).ilog2() as usize + 1));
         match self.pending.get(&key).copied() {
-            Some(PendingGossip { times, len }) if times + targets < limit => {
-                self.put(key, PendingGossip { times: times + targets, len });
+            Some(rumour) if rumour.times + targets < limit => {
+                self.put(key, PendingGossip { times: rumour.times + targets, ..rumour });
             }
             _ => self.remove(&key),
         }

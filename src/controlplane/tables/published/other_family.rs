@@ -5,9 +5,10 @@
 //! accepted and then reset.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use vxmesh_datapath::core::family::IpFamily;
-use vxmesh_datapath::core::plan::{IngressTarget, OtherFamilyLimits};
+use vxmesh_datapath::core::plan::{Egress, IngressTarget, OtherFamilyLimits};
 use vxmesh_datapath::core::policy::{Direction, EndpointPolicy, OtherFamilyClients, is_public};
 
 use super::owner::PortPublisher;
@@ -28,8 +29,15 @@ impl Tables {
     /// clients at present, since they may still have connections.
     pub fn other_family_limits(&self) -> OtherFamilyLimits {
         let mut limits = OtherFamilyLimits::default();
+        let awaits_any_rules = self.policy.sets.values().any(|set| set.is_pending());
         for owner in self.publishers() {
             let Some(network) = self.ingress_network_of(owner) else { continue };
+            if awaits_any_rules {
+                for ip in self.addresses_awaiting_rules(owner, network) {
+                    limits.await_rules(network.vni, ip);
+                }
+            }
+
             for destination in self.ruled_destinations(owner, network) {
                 for port in destination.ports(owner) {
                     let to = SocketAddr::new(destination.ip, port.target);
@@ -44,6 +52,35 @@ impl Tables {
             }
         }
         limits
+    }
+
+    /// Gives the next plan the limits that its backends need. The edge's supervisor closes the sockets only a moment
+    /// later, and until then a new backend would get the clients whom its rules refuse.
+    pub(super) fn refresh_other_family_limits(&mut self) {
+        // Without any rules, limits can only go, and that is not urgent.
+        let Some(egress) = self.egress.as_deref().filter(|_| !self.policy.sets.is_empty()) else { return };
+        let limits = self.other_family_limits();
+        if *egress.other_family != limits {
+            self.set_exit(Some(Arc::new(Egress { other_family: Arc::new(limits), ..egress.clone() })));
+        }
+    }
+
+    /// The addresses of an owner's containers that have rules which this host has not received.
+    fn addresses_awaiting_rules(&self, owner: PortPublisher<'_>, network: &NetworkRecord) -> Vec<IpAddr> {
+        let mut addresses = Vec::new();
+        for container in self.containers_behind(owner, network) {
+            if self.policy.sets_of(container).any(|(_, set)| set.is_pending()) {
+                addresses.extend(&container.addresses);
+            }
+        }
+        addresses
+    }
+
+    fn containers_behind<'a>(&'a self, owner: PortPublisher<'a>, network: &NetworkRecord) -> Vec<&'a EndpointRecord> {
+        match owner {
+            PortPublisher::Endpoint(endpoint) => vec![endpoint],
+            PortPublisher::Service(service) => self.backends_on(&service.id, network.id).collect(),
+        }
     }
 
     /// Says why a client outside cannot reach a container's port, although the rules may allow its address: they have
@@ -111,10 +148,7 @@ impl Tables {
         if self.policy.sets.is_empty() {
             return destinations;
         }
-        let containers: Vec<&EndpointRecord> = match owner {
-            PortPublisher::Endpoint(endpoint) => vec![endpoint],
-            PortPublisher::Service(service) => self.backends_on(&service.id, network.id).collect(),
-        };
+        let containers = self.containers_behind(owner, network);
 
         for mode in [PublishMode::Ingress, PublishMode::Host] {
             if !owner.has_port_of_mode(mode) {

@@ -1,7 +1,11 @@
 //! Published ports whose containers have ingress rules, and lack an address family.
 
+use std::sync::Arc;
+
+use vxmesh_datapath::core::plan::{Egress, OtherFamilyLimits, PortId};
 use vxmesh_datapath::core::policy::Subject;
 use vxmesh_datapath::wire::frame::protocol::TCP;
+use vxmesh_datapath::wire::mac::Mac;
 
 use super::published::{of_shop, publish};
 use super::services::join;
@@ -95,6 +99,49 @@ fn awaited_rules_close_nothing() {
     let mut tables = shop("", &["10.1.0.9"], "deny internet");
     tables.put_rule_set(Subject::Network(id(1)), Vec::new(), true);
     assert_eq!(open_at(&mut tables, &own()), "0.0.0.0 ::");
+}
+
+#[test]
+fn only_the_backend_whose_rules_are_awaited_is_avoided() {
+    let mut tables = shop("", &["10.1.0.9"], "deny internet");
+    add_backend(&mut tables, 8, &["10.1.0.8"], None);
+
+    tables.put_rule_set(Subject::Endpoint(id(8)), Vec::new(), true);
+
+    let mut expected = OtherFamilyLimits::default();
+    expected.await_rules(tables.get_network(&id(1)).unwrap().vni, ip("10.1.0.8"));
+    assert_eq!(tables.other_family_limits(), expected);
+}
+
+#[test]
+fn the_first_plan_with_a_backend_or_a_rule_has_its_limits() {
+    let mut tables = shop("", &["10.1.0.9"], "deny internet");
+    tables.set_exit(Some(Arc::new(Egress {
+        port: PortId::EDGE,
+        host: None,
+        mac: Mac([2; 6]),
+        rules: Default::default(),
+        entrances: Default::default(),
+        bindings: Default::default(),
+        hosts: Vec::new(),
+        node_ids: Vec::new(),
+        udp_sources: Arc::default(),
+        other_family: Arc::default(),
+        lan: Default::default(),
+    })));
+    let vni = tables.get_network(&id(1)).unwrap().vni;
+    let is_limited = |tables: &mut Tables| {
+        let plan = tables.plan();
+        *plan.network(vni).unwrap().exit.as_ref().unwrap().other_family != OtherFamilyLimits::default()
+    };
+    tables.put_endpoint_rules(id(8), &["deny ingress internet".to_owned()]).unwrap();
+    assert!(!is_limited(&mut tables));
+
+    add_backend(&mut tables, 8, &["10.1.0.8"], Some("deny ingress internet"));
+    assert!(is_limited(&mut tables));
+
+    tables.put_endpoint_rules(id(8), &[]).unwrap();
+    assert!(!is_limited(&mut tables));
 }
 
 #[test]

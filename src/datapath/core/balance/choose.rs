@@ -10,6 +10,7 @@ use crate::core::Now;
 use crate::core::conntrack::{FlowSide, TcpSegment};
 use crate::core::plan::schedule::{hash_ip, mix};
 use crate::core::plan::{ForwardTarget, Neighbor, NetworkPlan, PortId, Scheduler, Vip, VipBackend};
+use crate::core::stand_in::is_stand_in;
 use crate::core::stats::drops::DropReason;
 use crate::wire::vxlan::Vni;
 
@@ -32,6 +33,15 @@ impl NewFlow<'_> {
     fn destination(&self) -> SocketAddr {
         let (_, dialed_port) = self.opening.ports;
         self.called.behind.unwrap_or(SocketAddr::new(self.opening.called, dialed_port))
+    }
+
+    /// Whether only this host can judge the client, because `backend` would not see its address, and this host has not
+    /// received the backend's rules yet.
+    #[inline]
+    fn awaits_rules_of(&self, backend: IpAddr) -> bool {
+        let FlowOrigin { vni, port, client, .. } = *self.opening;
+        let Some(egress) = self.network.exit.as_ref().filter(|egress| port == Some(egress.port)) else { return false };
+        egress.other_family.awaits_rules(vni, backend) && (is_stand_in(client) || self.network.is_gateway(client))
     }
 
     /// A client that calls the virtual IP itself means the very port, and one of a published port the service there.
@@ -125,7 +135,7 @@ impl Balancer {
         for ip in candidates {
             // A backend may stand in the table several times in a row.
             let is_repeated = previous.replace(ip) == Some(ip);
-            if is_repeated || refused.contains(&ip) {
+            if is_repeated || refused.contains(&ip) || new.awaits_rules_of(ip) {
                 continue;
             }
 

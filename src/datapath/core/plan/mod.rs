@@ -248,6 +248,14 @@ impl Plan {
         self.egress.as_ref().is_none_or(|egress| egress.other_family.admits(target, client))
     }
 
+    /// As [`Plan::admits_client`], for a client that has no connection yet. Behind a virtual IP, it is the load
+    /// balancer that avoids the containers whose rules are awaited.
+    pub(crate) fn admits_new_client(&self, target: &IngressTarget, client: IpAddr) -> bool {
+        let is_other_family = client.is_ipv4() != target.to.is_ipv4() && !client.is_loopback();
+        let awaits_rules = |egress: &Egress| egress.other_family.awaits_rules(target.vni, target.to.ip());
+        self.admits_client(target, client) && !(is_other_family && self.exit().is_some_and(awaits_rules))
+    }
+
     /// The stand-in of a client on the internet whose address family `target` lacks.
     pub(crate) fn stand_in_at(&self, target: &IngressTarget, client: IpAddr) -> Option<IpAddr> {
         let egress = self.egress.as_ref()?;

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use super::ingress_target::IngressTarget;
 use crate::core::policy::OtherFamilyClients;
+use crate::wire::vxlan::Vni;
 
 /// Whether NAT replaces the address of a published port's client, because `server` could not reply to it.
 pub fn hides_client(client: IpAddr, server: IpAddr) -> bool {
@@ -19,6 +20,9 @@ pub struct OtherFamilyLimits {
     clients: BTreeMap<IngressTarget, OtherFamilyClients>,
     /// The targets whose rules would refuse their stand-ins.
     without_stand_ins: BTreeSet<IngressTarget>,
+    /// The addresses of containers whose rules have not reached this host. They get no new clients of the other family.
+    /// That limits no target, since it would end the connections to a service's other backends.
+    awaiting_rules: BTreeSet<(Vni, IpAddr)>,
 }
 
 impl OtherFamilyLimits {
@@ -31,6 +35,16 @@ impl OtherFamilyLimits {
     /// Makes all clients of the other family appear at `target` as the gateway.
     pub fn keep_gateway(&mut self, target: IngressTarget) {
         self.without_stand_ins.insert(target);
+    }
+
+    /// Keeps new clients of the other family from a container's address, because its rules are not all known.
+    pub fn await_rules(&mut self, vni: Vni, container: IpAddr) {
+        self.awaiting_rules.insert((vni, container));
+    }
+
+    #[inline]
+    pub fn awaits_rules(&self, vni: Vni, container: IpAddr) -> bool {
+        self.awaiting_rules.contains(&(vni, container))
     }
 
     /// Who may reach `target` by the family that it does not have.

@@ -34,8 +34,8 @@ impl OtherFamilyClients {
 
 impl EndpointPolicy {
     /// The clients of the other family than that of `gateway` whom the enforced rules admit on a port: both at any
-    /// address that they may have, and as the gateway. Awaited rules do not count, since the firewall refuses all
-    /// clients until they have arrived.
+    /// address that they may have, and as the gateway. Awaited rules do not count: they close no port, but keep
+    /// new clients from the one container.
     pub fn other_family_clients(&self, gateway: IpAddr, protocol: u8, port: u16) -> OtherFamilyClients {
         let admits = |class| self.admits_class(IpFamily::of(gateway).other(), class, protocol, port);
         if !self.admits_gateway(gateway, protocol, port) || !admits(ClientClass::Private) {

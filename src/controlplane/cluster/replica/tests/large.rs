@@ -1,7 +1,9 @@
 //! Tables that are longer than one message.
 
 use super::*;
+use crate::cluster::entry::ExtensionKey;
 use crate::cluster::entry::NodeSignature;
+use crate::cluster::extensions::RULE_PAGE_KIND;
 use crate::cluster::rpc::SyncSummaries;
 
 #[test]
@@ -89,6 +91,22 @@ fn a_sync_by_buckets_goes_on_in_parts() {
     let (a, b) = pair(&mut replicas, 0, 1).unwrap();
     assert_eq!(sync(a, b), 2);
     assert_eq!((a.endpoints().count(), digests(a)), (4400, digests(b)));
+}
+
+#[test]
+fn an_endpoint_is_gossiped_after_its_rules_and_its_deletion_before_theirs() {
+    let mut replica = cluster(1).remove(0);
+    let rules = ExtensionKey { owner: None, realm: Realm::Cluster, kind: RULE_PAGE_KIND, id: Id([9; 32]) };
+    let (rules, backend) = (EntryKey::Extension(rules), endpoint_key(1, 1));
+
+    for (is_live, expected) in [(true, [rules, backend]), (false, [backend, rules])] {
+        replica.write(backend, is_live.then(|| endpoint(1)));
+        replica.write(rules, is_live.then(|| EntryBody::Extension(vec![1])));
+
+        let sent = replica.take_gossip(1200, 2, 1).0.concat();
+        let order = sent.iter().map(|entry| entry.key).filter(|key| expected.contains(key));
+        assert_eq!(Vec::from_iter(order), expected);
+    }
 }
 
 #[test]

@@ -23,7 +23,7 @@ impl Nat<'_> {
     pub(super) fn admit_client(&mut self, flow: EdgeFlowId, listener: u32, client: SocketAddr) {
         // A socket at a private address can have public clients too, as behind a router's port forwarding.
         let ip = client.ip().to_canonical();
-        let ingress = self.plan.ingress_target(listener).filter(|target| self.plan.admits_client(target, ip));
+        let ingress = self.plan.ingress_target(listener).filter(|target| self.plan.admits_new_client(target, ip));
         let place = ingress.and_then(|to| Some((to, self.plan.network(to.vni)?)));
         let Some((target @ IngressTarget { vni, to, udp }, network)) = place else {
             return self.outside.orders.push(EdgeOrder::End { flow });

@@ -61,3 +61,57 @@ fn a_limit_ends_the_same_clients_whether_they_come_before_or_after_it() {
         }
     }
 }
+
+/// Publishes `target` at the listener, with a service of `b()` and `c()`. The rules of `b()` have not arrived.
+fn await_rules(lab: &mut SwitchLab, target: SocketAddr) {
+    let spec = publishing(b(), protocol::TCP);
+    let mut limits = OtherFamilyLimits::default();
+    limits.await_rules(vni(VNI), b().v4);
+    let entrances = [(LISTENER, IngressTarget { vni: vni(VNI), to: target, udp: false })].into();
+    let egress = Egress { other_family: Arc::new(limits), entrances, ..Egress::clone(spec.exit.as_ref().unwrap()) };
+
+    let backends = [b(), c()].map(|host| VipBackend { ip: host.v4, weight: 1, standing: BackendHealth::Ready }).into();
+    let service = VipSpec { ip: vip().ip(), version: 2, scheduler: Scheduler::RoundRobin, affinity: None, backends };
+    lab.plan = plan(NetworkPlanSpec { exit: Some(Arc::new(egress)), vips: vec![Arc::new(Vip::new(service))], ..spec });
+    lab.switch.replan(&lab.plan, lab.now);
+}
+
+#[test]
+fn a_backend_whose_rules_are_awaited_gets_only_clients_of_its_own_family() {
+    for (client, gets_awaited_backend) in [("2001:db8::9", false), ("fd99::9", false), ("198.51.100.9", true)] {
+        let mut lab = lab(b());
+        await_rules(&mut lab, vip());
+
+        let mut backends = Vec::new();
+        for port in 5000..5004 {
+            lab.switch.hear(&lab.plan, lab.now, new_client(FLOW, SocketAddr::new(ip(client), port)));
+            let there = SocketAddr::new(FLOW.address(false), EDGE_FLOW_PORT);
+            let mut syn = segment(FLOW.edge(false, true), there, (Mac([2; 6]), lab.router_mac()), flag::SYN);
+            lab.port(EDGE, &mut syn);
+            backends.push(ends(&syn).1.ip());
+        }
+
+        assert!(backends.contains(&c().v4), "{client}: {backends:?}");
+        assert_eq!(backends.contains(&b().v4), gets_awaited_backend, "{client}: {backends:?}");
+    }
+}
+
+#[test]
+fn awaited_rules_end_no_connection() {
+    let mut lab = lab(b());
+    report_all(&mut lab, new_client);
+
+    await_rules(&mut lab, vip());
+
+    assert!(ended(&mut lab).is_empty());
+}
+
+#[test]
+fn a_container_whose_rules_are_awaited_gets_no_client_of_the_other_family_at_its_own_port() {
+    let mut lab = lab(b());
+    await_rules(&mut lab, SocketAddr::new(b().v4, 80));
+
+    report_all(&mut lab, new_client);
+
+    assert_eq!(ended(&mut lab), CLIENTS[..2]);
+}
