@@ -167,10 +167,20 @@ fn a_container_whose_rules_cannot_be_restored_gets_no_interface() {
     need!(root());
     let state = StateWithPolicyCopies::new();
     state.replace_in("followed_policy", DENIED, "no:such:target");
+    let indexes_before = state.containers.each_ref().map(use_up_ifindex);
     let host = state.start_daemon();
 
-    for (name, container) in CONTAINERS.iter().zip(&state.containers) {
+    for ((name, container), before) in CONTAINERS.iter().zip(&state.containers).zip(indexes_before) {
         wait_named(&host, "reattach_refused", &[name, "no:such:target"]);
         assert!(!container.has_interface("eth0"));
+        assert_eq!(use_up_ifindex(container), before + 1, "{name} has had an interface for a moment");
     }
+}
+
+/// Creates and deletes an interface, and returns its index. The kernel numbers a namespace's interfaces in turn.
+fn use_up_ifindex(container: &Netns) -> u32 {
+    container.ip("tuntap add probe mode tap");
+    let shown = container.ip("-o link show probe");
+    container.ip("link del probe");
+    shown.split(':').next().unwrap().parse().unwrap()
 }

@@ -14,7 +14,7 @@ use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
 use vxmesh_controlplane::node::{Attachment, EndpointPolicy, EngineLabels, GivenSettings, TapKind, interface_exists};
 use vxmesh_controlplane::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
 use vxmesh_datapath::core::plan::PortId;
-use vxmesh_datapath::core::policy::Subject;
+use vxmesh_datapath::core::policy::{Subject, check_labels};
 use vxmesh_datapath::core::shard::ShardId;
 use vxmesh_datapath::workers::tap::Tap;
 use vxmesh_datapath::workers::{PendingReply, PortLimits};
@@ -107,7 +107,8 @@ impl Control {
 
         // No `?` here: `commit_attach` takes the error, and rolls the reservation back.
         let setup = self.setup(&endpoint, &attachment);
-        let tap = namespace.run(|| self.create_tap(&setup, attachment.kind, &request));
+        let checked = self.check_labels_and_rules(&with_policy);
+        let tap = checked.and_then(|()| namespace.run(|| self.create_tap(&setup, attachment.kind, &request)));
         // A VM that was restored from a snapshot keeps its old addresses, which its TAP must translate.
         let tap = tap.map(|tap| tap.for_guest(&attachment, &endpoint));
         let tap = self.commit_attach(&endpoint, &with_policy, tap)?;
@@ -135,6 +136,13 @@ impl Control {
         let mut shown = self.endpoint(&endpoint.id.to_string())?;
         shown.warnings.extend(rule_warnings);
         Ok(shown)
+    }
+
+    /// Fails if the request's labels or rules are invalid. Call this before the TAP is created: a refused reattach is
+    /// repeated, and the container would see an interface and a default route come and go each time.
+    fn check_labels_and_rules(&self, request: &api::AttachWithPolicy) -> Result<(), Error> {
+        self.lock().node.resolve_rules(&request.rules)?;
+        check_labels(&request.labels).map_err(Error::invalid)
     }
 
     /// Hands the request for a new endpoint to the reattacher, which repeats it when the container restarts.
