@@ -133,7 +133,7 @@ impl Control {
             // The old node stays, and gets its TAPs back.
             self.mark_unopened();
             self.open_interfaces();
-            self.container_dns.serve();
+            self.follow_up_endpoints();
             return Err(error);
         }
 
@@ -144,8 +144,7 @@ impl Control {
         }
 
         self.open_interfaces();
-        self.container_dns.serve();
-        self.edge.reconcile();
+        self.follow_up_endpoints();
         tracing::info!(
             "this host was removed for being offline too long, and has rejoined its cluster as a new member"
         );

@@ -125,10 +125,7 @@ impl Control {
             return Err(e);
         }
 
-        // Set up routes, DNS and published ports before the caller gets its answer.
-        self.sandboxes.sync();
-        self.container_dns.serve();
-        self.edge.reconcile();
+        self.follow_up_endpoints();
         // A rootless engine binds the container's published ports itself. Wait until the edge has let go of those that
         // it has forwarded to other hosts so far.
         self.await_port_release(&request);
@@ -541,8 +538,7 @@ impl Control {
         }
 
         self.forget(&endpoint);
-        self.container_dns.serve();
-        self.edge.reconcile();
+        self.follow_up_endpoints();
         tracing::info!(endpoint = endpoint.name, "detached");
         Ok(())
     }

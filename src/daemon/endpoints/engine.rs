@@ -246,6 +246,7 @@ impl Control {
         let tap = self.commit_attach(&endpoint, &policy, tap)?;
         self.plug(&endpoint, tap);
         self.log_notes_on_specs(&Subject::Endpoint(endpoint.id), &plug.rules);
+        // dockerd waits for this call, and DNS and routes can follow only once it has moved the interface.
         self.edge.reconcile();
 
         let mut interface = EngineInterface { ifname, gateways: Vec::new(), routes: Vec::new() };
@@ -388,8 +389,7 @@ impl Control {
             return Err(Error::Failed("the daemon cannot see its network namespace".to_owned()));
         };
         self.record_namespace(id, namespace.id());
-        self.container_dns.serve();
-        self.sandboxes.sync();
+        self.follow_up_endpoints();
 
         let link = namespace.run(|| {
             let netlink = Netlink::open()?;

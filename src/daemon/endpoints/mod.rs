@@ -3,6 +3,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | [`attach`], `ifname` | attach an endpoint, and name its interface |
+//! | `follow_up` | updates DNS, routes and the edge process after an attach or a detach |
 //! | [`engine`] | operations for container engines, which choose their own ids and addresses |
 //! | `restore` | takes the interfaces over from the previous daemon |
 //! | `unsaved_connections` | finds the connections that the previous daemon has not saved |
@@ -14,6 +15,7 @@
 pub mod attach;
 mod detach;
 pub mod engine;
+mod follow_up;
 mod ifname;
 mod list;
 mod napi;
