@@ -235,6 +235,19 @@ async fn a_host_alone_allocates_from_all_there_is() {
 }
 
 #[tokio::test]
+async fn the_underlay_profile_is_written_with_the_nodes_entry_and_needs_no_job() {
+    let dir = tempfile::tempdir().unwrap();
+    let trusted_underlay = vec!["192.0.2.0/24".parse().unwrap()];
+    let options = DaemonOptions { trusted_underlay: trusted_underlay.clone(), ..options(dir.path()) };
+    let store = Store::open(&options.data_dir).unwrap();
+
+    let (control, _) = super::lifecycle::build_control(options, store, None).unwrap();
+
+    let machine = &control.lock().node.machine;
+    assert_eq!(machine.underlay_profile_of(&machine.me()).trusted, trusted_underlay);
+}
+
+#[tokio::test]
 async fn a_new_key_is_named_before_it_is_used() {
     let dir = tempfile::tempdir().unwrap();
     let daemon = Daemon::start(dir.path());

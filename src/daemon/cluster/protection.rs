@@ -1,34 +1,18 @@
 //! The protection of frames between members: announces what decides it, and shows the result.
 
-use ipnet::IpNet;
 use vxmesh_controlplane::cluster::protection::PathProtection;
 use vxmesh_controlplane::tables::listed;
-use vxmesh_datapath::core::policy::is_public;
 
 use crate::api;
 use crate::daemon::Control;
-use crate::host::net::underlay::HostUnderlay;
 
 impl Control {
     /// Tells the others of this host's link, and of members with which tags have failed. Call this once a second.
     pub(in crate::daemon) fn announce_underlay(&self) {
-        let profile = {
-            let state = self.lock();
-            let profile =
-                state.node.underlay_profile(self.public_link(&state.underlay), &self.options.trusted_underlay);
-            // A host that waits for its address has not left its link.
-            if state.underlay.interface.is_empty() || !state.node.machine.is_underlay_profile_due(&profile) {
-                return;
-            }
-            profile
-        };
-        self.with_machine(|machine, now| machine.set_underlay_profile(now, &profile));
-    }
-
-    /// This host's VTEP with its prefix length. A host behind any NAT is on no link, and a private one needs none.
-    pub(super) fn public_link(&self, underlay: &HostUnderlay) -> Option<IpNet> {
-        let has_nat = self.options.behind_nat || self.options.public_address().is_some_and(|ip| ip != underlay.vtep);
-        IpNet::new(underlay.vtep, underlay.prefix_len?).ok().filter(|link| !has_nat && is_public(link.addr()))
+        let due = self.due_underlay_profile(&self.lock());
+        if let Some(profile) = due {
+            self.with_machine(|machine, now| machine.set_underlay_profile(now, &profile));
+        }
     }
 
     /// The notes for `status` about paths that are protected in another way than their addresses suggest.

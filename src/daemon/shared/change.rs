@@ -108,6 +108,15 @@ impl DaemonShared {
     /// they need, and queues the changed records in the journal, to be written to disk.
     fn propagate(&self, state: &mut DaemonState) {
         state.sync_vtep();
+
+        // Store and send the underlay's profile with a new description of this node. Without it, neighbours would seal
+        // their frames for a moment, and a container that is attached meanwhile would keep the lower MTU.
+        if state.node.machine.has_changed(&EntryKey::Node(state.node.machine.me()))
+            && let Some(profile) = self.due_underlay_profile(state)
+        {
+            state.node.machine.set_underlay_profile(self.now(), &profile);
+        }
+
         let changes = state.node.update_tables(self.now());
         super::policy_view::log_changes(&mut state.node);
         // Whether this host has made the change, rather than learned of it by gossip.
@@ -118,11 +127,6 @@ impl DaemonShared {
         }
 
         self.publish_changes(state, &changes, is_own);
-
-        // The underlay's profile must follow a new description at once, or neighbours would seal meanwhile.
-        if changes.entries.contains(&EntryKey::Node(state.node.machine.me())) {
-            self.supervisor.wake(Job::PATHS);
-        }
 
         // Wake the gossip task, and whoever waits to learn whether another host is a clone of this node.
         self.wake.notify_one();

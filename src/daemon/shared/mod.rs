@@ -10,6 +10,7 @@
 //! | `docker_bridge` | the containers whose outside traffic bypasses vxmesh |
 //! | `link_local` | the containers that lack a link-local address |
 //! | `routes_out` | the address families in which this host reaches the internet |
+//! | `underlay_profile` | what this host announces of its link |
 
 pub(super) mod change;
 pub(super) mod container_message;
@@ -21,3 +22,4 @@ pub(super) mod policy_view;
 pub(super) mod routes_out;
 pub(super) mod rpc;
 pub mod state;
+mod underlay_profile;

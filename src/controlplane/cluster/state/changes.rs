@@ -92,6 +92,11 @@ impl ClusterState {
         std::mem::take(&mut self.changes)
     }
 
+    /// Whether the next [`ClusterState::take_changes`] will return this key.
+    pub fn has_changed(&self, key: &EntryKey) -> bool {
+        self.changes.contains(key)
+    }
+
     /// Reports that this node's entries up to a version ([`Replica::newest`]) are on the disk. The node
     /// gossips them at once, and keeps later ones back. Before the first call, no entries are kept back.
     ///
