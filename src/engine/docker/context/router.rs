@@ -84,9 +84,10 @@ impl ContextClient {
         if head.is_empty() {
             return ExchangeOutcome::Close;
         }
-        // Refuse HTTP/2: Docker 29 would accept it, and the calls in it would bypass vxmesh.
+        // Refuse HTTP/2: Docker 29 would accept it, and the calls in it would bypass vxmesh. Reply in HTTP/1.1,
+        // which Compose takes for an engine without gRPC. It would take a GOAWAY for a broken engine.
         if head.starts_with(HTTP2_PREFACE) {
-            return self.refuse(&http2_refusal()).await;
+            return self.refuse(&error_response("505 HTTP Version Not Supported", b"PRI", NO_HTTP2)).await;
         }
         let Some(request) = RequestHead::parse(&head) else {
             // Let dockerd answer a malformed head with its own error. It gets no body, so it creates nothing even if it
@@ -181,24 +182,14 @@ fn why_unreachable(socket: &Path, error: &io::Error) -> String {
     }
 }
 
-/// The response to a request with this method, in the form that Docker's clients print.
 fn unavailable(method: &[u8], message: &str) -> Vec<u8> {
+    error_response("503 Service Unavailable", method, message)
+}
+
+/// The response to a request with this method, in the form that Docker's clients print.
+fn error_response(status: &str, method: &[u8], message: &str) -> Vec<u8> {
     let body = serde_json::json!({ "message": message }).to_string();
     let fields = format!("Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close", body.len());
     let body = if method == b"HEAD" { "" } else { &body };
-    format!("HTTP/1.1 503 Service Unavailable\r\n{fields}\r\n\r\n{body}").into_bytes()
-}
-
-/// The frame SETTINGS, which must come first, and a GOAWAY whose text Go's client prints (RFC 9113 sections 3.4, 6.8).
-fn http2_refusal() -> Vec<u8> {
-    const SETTINGS: u8 = 4;
-    const GOAWAY: u8 = 7;
-    const HTTP_1_1_REQUIRED: u32 = 13;
-    const LAST_STREAM: u32 = 0;
-
-    // A length of 24 bits, the type, no flags, and the stream 0.
-    let frame =
-        |kind, payload: &[u8]| [&(payload.len() as u32).to_be_bytes()[1..], &[kind, 0], &[0; 4], payload].concat();
-    let reason = [&LAST_STREAM.to_be_bytes(), &HTTP_1_1_REQUIRED.to_be_bytes(), NO_HTTP2.as_bytes()].concat();
-    [frame(SETTINGS, &[]), frame(GOAWAY, &reason)].concat()
+    format!("HTTP/1.1 {status}\r\n{fields}\r\n\r\n{body}").into_bytes()
 }

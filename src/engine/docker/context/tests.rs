@@ -167,12 +167,11 @@ async fn only_a_read_is_repeated_if_the_daemon_ends_during_it() {
 }
 
 #[tokio::test]
-async fn http2_is_refused_in_its_own_frames() {
+async fn http2_is_refused_in_http_1_1() {
     let lab = RouterLab::start();
     let mut client = lab.client_sends("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
 
-    let empty_settings = "\0\0\0\x04\0\0\0\0\0";
-    expect(&mut client, empty_settings).await;
-    let goaway = rest_of(&mut client).await;
-    assert!(goaway.contains("does not support HTTP/2"), "{goaway}");
+    expect(&mut client, "HTTP/1.1 505 ").await;
+    let response = rest_of(&mut client).await;
+    assert!(response.contains("does not support HTTP/2"), "{response}");
 }
