@@ -40,7 +40,8 @@ pub(super) struct ContextSocket {
 }
 
 impl ContextSocket {
-    /// Takes over the previous daemon's listener and process, or else listens at `path` with mode 0600.
+    /// Takes over the previous daemon's listener, or else listens at `path` with mode 0600. The previous daemon's
+    /// process stays if it runs this binary.
     pub(super) fn open(
         data_dir: &Path,
         path: &Path,
@@ -57,7 +58,8 @@ impl ContextSocket {
         let mut socket = ContextSocket { listener, process: None, proxy };
         // `keep_process` tries again, and reports the error.
         let _ = match earlier {
-            Some(process) => socket.adopt(process),
+            Some(process) if process.runs_own_binary() => socket.adopt(process),
+            Some(process) => socket.replace(process, data_dir),
             None => socket.keep_process(data_dir),
         };
         Ok(socket)
@@ -79,6 +81,16 @@ impl ContextSocket {
             Some(_) => Err(io::Error::other("`vxmesh hold --listener` exited and was restarted")),
             None => Ok(()),
         }
+    }
+
+    /// Starts a successor for a process of another binary, which would otherwise keep its faults until a reboot.
+    fn replace(&mut self, old: ContextProcess, data_dir: &Path) -> io::Result<()> {
+        if let Err(e) = self.keep_process(data_dir) {
+            tracing::warn!("cannot replace `vxmesh hold --listener`, which runs another binary: {e}");
+            return self.adopt(old);
+        }
+        tokio::spawn(old.retire());
+        Ok(())
     }
 
     fn adopt(&mut self, process: ContextProcess) -> io::Result<()> {

@@ -3,8 +3,8 @@
 //! A container that mounts a socket has the file's inode, and no process can listen at that inode a second time. Both
 //! sides therefore have the listener, and it survives a crash of either.
 //!
-//! One daemon at a time connects to `listener.sock` in the data directory. The process outlives upgrades and
-//! downgrades, so the protocol is frozen:
+//! One daemon at a time connects to `listener.sock` in the data directory. The process and the daemon can be of
+//! different versions, so the protocol is frozen:
 //!
 //! | from | message | meaning |
 //! | --- | --- | --- |
@@ -14,7 +14,8 @@
 //! | the process | one byte, with a stream | a call: the daemon writes one byte, and then serves HTTP there |
 //! | the daemon | anything else | nothing: the process closes the descriptors |
 //!
-//! To replace the process without cutting its streams, take the listener, bind `listener.sock` anew, and disconnect.
+//! A daemon replaces a process of another binary without cutting its streams. It takes the listener, starts a successor
+//! at a new `listener.sock`, and disconnects without a setup. The old process then ends with its last client.
 
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
@@ -23,7 +24,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -35,7 +36,7 @@ use vxmesh_datapath::sys::fd_passing::sender_of_next_message;
 
 use super::fd_store::channel::{accept_own, connect_socket, is_own_or_root, receive, send};
 use super::liveness::{ProcessLiveness, is_hung_up};
-use super::mounts;
+use super::{edge_process, mounts};
 use crate::host::helper::{self, HelperRequest};
 use crate::host::os::socket_file;
 
@@ -43,6 +44,9 @@ use crate::host::os::socket_file;
 const CONTEXT_CONTROL_SOCKET: &str = "listener.sock";
 /// The byte that comes with the listener. The process of versions up to 0.5 sends 0, and only keeps the listener open.
 const SERVES_CLIENTS: u8 = 1;
+/// How long a daemon stays connected to a process that it has replaced. The process of 0.10 passes the calls that have
+/// waited for a daemon to its successor only during that time, and would fail them afterwards.
+const REPLACED_PROCESS_GRACE: Duration = Duration::from_secs(2);
 
 /// What the process must know to route calls. Later versions may add fields.
 #[derive(Debug, Serialize, Deserialize)]
@@ -126,6 +130,17 @@ impl ContextProcess {
                 "it is in use by `vxmesh hold --listener` from an older version",
             )),
         }
+    }
+
+    /// Whether the process runs this binary. False if that cannot be found out, since a replacement does no harm.
+    pub(crate) fn runs_own_binary(&self) -> bool {
+        self.pid.is_some_and(|pid| edge_process::runs_own_binary(pid.as_raw()).unwrap_or(false))
+    }
+
+    /// Lets a process that has got no setup end with its last client. Start its successor first.
+    pub(crate) async fn retire(self) {
+        tokio::time::sleep(REPLACED_PROCESS_GRACE).await;
+        drop(self.line);
     }
 
     /// Lets the process accept clients. Returns the line on which their calls arrive.

@@ -5,6 +5,10 @@ mod long;
 mod routes;
 mod transfer;
 
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
 use crate::beside_docker::{CONTEXT, SOCKET_MOUNT, ask_mount};
 use crate::swarm::eventually;
 use support::engines::{self, Host, Underlay};
@@ -41,6 +45,28 @@ fn restart_after(host: &Host, command: &str) {
     host.start_vxmesh();
 }
 
+/// Restarts the daemon after `command`, while a call that needs a daemon waits in the context process.
+fn restart_with_waiting_call(host: &Host, command: &str) {
+    host.stop_vxmesh();
+    host.run(command);
+
+    // The answer to the first request shows that the process has accepted the connection.
+    let mut client = UnixStream::connect(host.file("/run/vxmesh/docker.sock")).unwrap();
+    client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    client.write_all(b"HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\nGET /networks HTTP/1.0\r\n\r\n").unwrap();
+    client.read_exact(&mut [0]).unwrap();
+    host.start_vxmesh();
+
+    let mut answers = String::new();
+    client.read_to_string(&mut answers).unwrap();
+    assert!(answers.contains(r#""Name":"none""#), "{answers}");
+}
+
+/// Waits until the only context process runs the program of the host's next daemon.
+fn wait_for_one_current_process(host: &Host) {
+    eventually(host, &format!(r#"test "/proc/$({FIND_PROCESS})/exe" -ef "$(command -v vxmesh)""#));
+}
+
 /// Starts a container that mounts the context's socket. Returns a command that lists the networks through that mount.
 fn mount_socket(host: &Host) -> String {
     host.run(&format!("{CONTEXT} run --detach --name tool --network none --mount {SOCKET_MOUNT} busybox sleep 3000"));
@@ -52,6 +78,7 @@ fn exec_outlives_the_daemon_in_a_confined_process() {
     need!(engines::can_run());
     let host = host_with_container();
     let mut transfer = ExecTransfer::start(&host);
+    let process = host.run(FIND_PROCESS);
 
     for end_daemon in [Host::stop_vxmesh, Host::kill_vxmesh] {
         transfer.send_during(1, || {
@@ -59,9 +86,10 @@ fn exec_outlives_the_daemon_in_a_confined_process() {
             host.start_vxmesh();
         });
     }
+    assert_eq!(host.run(FIND_PROCESS), process, "the same program needs no other process");
     transfer.finish();
 
-    let status = host.run(&format!("cat /proc/$({FIND_PROCESS})/status"));
+    let status = host.run(&format!("cat /proc/{process}/status"));
     let only_dac_capabilities = "CapPrm:\t0000000000000006";
     for line in ["Seccomp:\t2", "NoNewPrivs:\t1", "Threads:\t1\n", only_dac_capabilities] {
         assert!(status.contains(line), "{line} in {status}");
@@ -85,9 +113,29 @@ fn streams_and_a_mounted_socket_outlive_the_upgrade_and_the_way_back() {
     let ask = mount_socket(&host);
     let mut transfer = ExecTransfer::start(&host);
 
-    for change in [USE_TODAYS, USE_RELEASED] {
-        transfer.send_during(1, || restart_after(&host, change));
-        host.run(&ask);
-    }
+    transfer.send_during(1, || restart_with_waiting_call(&host, USE_TODAYS));
+    host.run(&ask);
+    transfer.send_during(1, || restart_after(&host, USE_RELEASED));
+    host.run(&ask);
     transfer.finish();
+
+    // The released process has ended with its stream, and the released daemon has kept today's.
+    host.run(USE_TODAYS);
+    wait_for_one_current_process(&host);
+    host.run(&ask);
+}
+
+#[test]
+fn another_binary_replaces_the_process_and_fails_no_call() {
+    need!(engines::can_run());
+    let host = host_with_container();
+    let ask = mount_socket(&host);
+    let mut transfer = ExecTransfer::start(&host);
+    host.run("cp $(command -v vxmesh) /run/copy");
+
+    transfer.send_during(1, || restart_with_waiting_call(&host, "ln -s /run/copy /run/bin/vxmesh"));
+    transfer.finish();
+
+    wait_for_one_current_process(&host);
+    host.run(&ask);
 }

@@ -13,7 +13,8 @@
 //! | `http` | finds the ends of messages, as leniently as dockerd does |
 //! | `host::process::context_process` | the frozen protocol with the daemon |
 //!
-//! An upgrade does not replace the process, so it knows nothing of Docker's API: the daemon tells it the routes.
+//! A daemon of another binary replaces the process, but the last release's daemon keeps it after a downgrade. So the
+//! process knows nothing of Docker's API: the daemon tells it the routes.
 
 mod exchange;
 pub(super) mod http;

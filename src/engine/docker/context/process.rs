@@ -1,10 +1,12 @@
 //! The life of the context process: it serves one daemon after the other, and Docker's clients also between them.
 //!
 //! It stays for as long as both clients and the next daemon can find it, which they do by the files of its two
-//! listeners. Once one of those is gone, it closes the listeners, and ends with its last client.
+//! listeners. Once one of those is gone, it closes the listeners, and ends with its last client. That is also how a
+//! daemon replaces it.
 
 use std::io;
 use std::os::fd::AsFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,21 +57,24 @@ async fn serve(daemons: Socket) -> io::Result<()> {
     loop {
         announce(DaemonPresence::AwaySince(Instant::now()));
         let next = tokio::select! {
+            // First, so that a process that has been replaced takes no client from its successor.
+            biased;
             next = listeners.next_daemon() => next,
             never = accept_clients(&listeners.clients, &routing) => match never {},
         };
         let Some(line) = next else { break };
 
-        // The new daemon is about to send its setup, so the calls of connected clients wait for it as in a restart.
-        announce(DaemonPresence::AwaySince(Instant::now()));
+        // Accept no client until the setup has come: the new daemon may give the listener to a successor instead.
+        announce(DaemonPresence::HandingOver(listeners.context_path.clone()));
         if let Some(setup) = line.next_setup().await {
             apply(setup, &routing);
             listeners.serve_with_daemon(line, &routing).await;
         }
     }
 
+    let context_path = listeners.context_path.clone();
     listeners.close();
-    announce(DaemonPresence::Dismissed);
+    announce(DaemonPresence::Dismissed(context_path));
     // Each client's task has a receiver, so this waits for the last client.
     routing.closed().await;
     Ok(())
@@ -82,6 +87,8 @@ fn apply(setup: ContextSetup, routing: &watch::Sender<Routing>) {
 struct ContextListeners {
     daemons: UnixDatagram,
     clients: UnixListener,
+    /// Where `clients` listens.
+    context_path: PathBuf,
     files: [SocketFile; 2],
 }
 
@@ -89,9 +96,10 @@ impl ContextListeners {
     fn new(daemons: Socket, clients: std::os::unix::net::UnixListener) -> io::Result<ContextListeners> {
         clients.set_nonblocking(true)?;
 
-        let files = [SocketFile::adopt(&path_of(&clients)?), SocketFile::adopt(&path_of(&daemons)?)];
+        let context_path = path_of(&clients)?;
+        let files = [SocketFile::adopt(&context_path), SocketFile::adopt(&path_of(&daemons)?)];
         let clients = UnixListener::from_std(clients)?;
-        Ok(ContextListeners { daemons: register(daemons)?, clients, files })
+        Ok(ContextListeners { daemons: register(daemons)?, clients, context_path, files })
     }
 
     /// Accepts clients until this daemon ends.

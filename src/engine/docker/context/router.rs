@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,8 +41,10 @@ pub(crate) struct Routing {
 pub(crate) enum DaemonPresence {
     Connected(Arc<ContextLine>),
     AwaySince(Instant),
-    /// No daemon will come, and the process ends with its last client.
-    Dismissed,
+    /// A daemon has taken the listener at this path, and has sent no setup. It sends none if it starts a successor.
+    HandingOver(PathBuf),
+    /// No daemon will come, and the process ends with its last client. A successor may serve the context at this path.
+    Dismissed(PathBuf),
 }
 
 /// Serves each client in a task, which has a receiver of `routing` for as long as it runs.
@@ -71,7 +73,7 @@ impl ContextClient {
                 biased;
                 _ = self.connection.reader.fill_buf() => {}
                 // An idle connection must not keep the process from ending.
-                _ = self.routing.wait_for(|routing| matches!(routing.daemon, DaemonPresence::Dismissed)) => break,
+                _ = self.routing.wait_for(|routing| matches!(routing.daemon, DaemonPresence::Dismissed(_))) => break,
             }
         }
         self.connection.close().await;
@@ -145,7 +147,12 @@ impl ContextClient {
             let stream = match daemon {
                 DaemonPresence::Connected(line) => line.offer_call().await.ok(),
                 DaemonPresence::AwaySince(end) if end.elapsed() < DAEMON_RESTART_TIMEOUT => None,
-                DaemonPresence::AwaySince(_) | DaemonPresence::Dismissed => return None,
+                DaemonPresence::AwaySince(_) => return None,
+                // For example, `docker run` has waited here during an upgrade. The process that serves the context next
+                // gets the daemon, whether that is a successor or this one.
+                DaemonPresence::HandingOver(context) | DaemonPresence::Dismissed(context) => {
+                    return UnixStream::connect(context).await.ok();
+                }
             };
             if stream.is_some() {
                 return stream;
