@@ -97,9 +97,10 @@ impl Pod<'_> {
         String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
     }
 
+    /// Not by `ctr task exec`, which can lose what a command prints just before it exits.
     fn try_run(&self, command: &str) -> Output {
-        let ctr = "ctr --namespace k8s.io task exec --exec-id test";
-        self.host.try_run(&format!("{ctr} {} {command}", self.id))
+        let pid = self.host.run(&format!("ctr --namespace k8s.io task ls | awk '/^{}/ {{ print $2 }}'", self.id));
+        self.host.try_run(&format!("nsenter --target {pid} --mount --uts --net --pid {command}"))
     }
 
     fn remove(self) {

@@ -40,7 +40,7 @@ END
 nomad agent -config /run/nomad.hcl >/var/log/nomad.log 2>&1 &
 "#;
 
-const REPLACED: [(&str, &str); 5] = [
+const REPLACED: [(&str, &str); 6] = [
     // Jobs have the lab's web server.
     ("/usr/bin/python3", "/bin/web"),
     (r#""-m", "http.server", "--directory", "local", "8000""#, r#""8000""#),
@@ -50,6 +50,8 @@ const REPLACED: [(&str, &str); 5] = [
     ("ctr image pull docker.io/library/busybox:latest", "tar -c -C /run/archive . | ctr image import -"),
     // Cgroups outlive a test that fails. The host removes those below its own.
     ("ctr run", "ctr run --cgroup /$CGROUP/ctr"),
+    // ctr stops copying a container's output when that exits, and can lose the last lines. The exit status is reliable.
+    ("ping -c 3 default-shop", r#"ping -c 3 default-shop | tee /ping.txt; grep -q " 0% packet loss" /ping.txt"#),
 ];
 
 #[test]
@@ -66,8 +68,7 @@ fn containerd_follows_the_page() {
         wait_until("containerd answers", || host.try_run("ctr version").status.success());
     }
     page.run(a);
-    let printed = page.run(b);
-    assert!(printed.contains(" 0% packet loss"), "{printed}");
+    page.run(b);
     page.skip_section();
 }
 
