@@ -67,7 +67,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(crate::daemon::shared::policy_view::problems(&state.node));
     found.extend(control.reattacher.problems());
     found.extend(service::view::all_warnings(control, state));
-    found.extend(service::docker_ports::problems(&state.node.tables));
+    found.extend(service::docker_ports::problems(&state.node.tables, control.edge.ports_in_docker_mesh()));
     found.extend(view::without_labels(state));
     // Containers whose network stack is in userspace, such as gVisor's, may each have a stored problem.
     found.extend(state.userspace_stacks.values().flatten().cloned());

@@ -12,13 +12,15 @@ use vxmesh_controlplane::tables::{AddressAllocator, NetworkRecord, listed};
 
 use super::api::{DockerApi, DockerApiError};
 use super::proxy::stacks::CONTEXT_LABEL;
+use super::swarm_role::SwarmInfo;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::host::thread_pools::blocking;
 
 /// Networks of Docker's own driver: `{"driver":["overlay"]}`.
 const OVERLAY_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22overlay%22%5D%7D";
 
-/// Exists once the kernel's IPVS is loaded. Docker's own virtual IPs and routing mesh need it.
+/// Exists once the kernel's IPVS is loaded. Docker's own virtual IPs and routing mesh need it, unless dockerd
+/// balances with nftables.
 pub(super) const IP_VS: &str = "/proc/net/ip_vs";
 
 #[derive(Deserialize)]
@@ -31,7 +33,11 @@ struct OverlayNetwork {
 }
 
 /// A problem for each such network. `ours` are the cluster's networks. Only a manager can ask.
-pub(super) async fn problems(api: &DockerApi, ours: &[NetworkRecord]) -> Result<Vec<ActiveProblem>, DockerApiError> {
+pub(super) async fn problems(
+    api: &DockerApi,
+    swarm: &SwarmInfo,
+    ours: &[NetworkRecord],
+) -> Result<Vec<ActiveProblem>, DockerApiError> {
     let mut networks: Vec<OverlayNetwork> = api.get(OVERLAY_NETWORKS_PATH).await?;
     let mut problems = namesakes(api, &networks, ours).await?;
 
@@ -41,8 +47,9 @@ pub(super) async fn problems(api: &DockerApi, ours: &[NetworkRecord]) -> Result<
     }
     let services: Vec<Value> = api.get("/services").await?;
     // An error does not show that the module is missing.
-    let has_ip_vs = blocking(|| Ok(can_have_ip_vs().unwrap_or(true))).await.unwrap_or(true);
-    problems.extend(networks.iter().filter_map(|network| problem(network, &services, has_ip_vs)));
+    let can_balance =
+        swarm.balances_with_nftables || blocking(|| Ok(can_have_ip_vs().unwrap_or(true))).await.unwrap_or(true);
+    problems.extend(networks.iter().filter_map(|network| problem(network, &services, can_balance)));
     Ok(problems)
 }
 
@@ -63,11 +70,12 @@ async fn namesakes(
     Ok(problems)
 }
 
-fn problem(network: &OverlayNetwork, services: &[Value], has_ip_vs: bool) -> Option<ActiveProblem> {
+/// `can_balance` says whether Docker's own virtual IPs can work on this host.
+fn problem(network: &OverlayNetwork, services: &[Value], can_balance: bool) -> Option<ActiveProblem> {
     if services.iter().any(|service| is_left_behind(&service["Spec"], &network.id)) {
         return Some(codes::overlay_left_behind(&network.name));
     }
-    if has_ip_vs {
+    if can_balance {
         return None;
     }
 

@@ -141,7 +141,7 @@ impl DockerDriver {
             }
         }
         if swarm.control_available {
-            problems.extend(old_overlays::problems(&self.api, &self.control.all_networks()).await?);
+            problems.extend(old_overlays::problems(&self.api, &swarm, &self.control.all_networks()).await?);
         }
         Ok(problems)
     }

@@ -94,6 +94,8 @@ impl DockerDriver {
     /// tasks, because only the leader mirrors them into the vxmesh cluster.
     async fn swarm_report(&self) -> Result<SwarmReport, DockerApiError> {
         let info = self.swarm().await?;
+        self.control.set_docker_balances_with_nftables(info.balances_with_nftables);
+
         let reported_id = info.cluster.as_ref().map(|swarm| swarm.id.clone()).filter(|id| !id.is_empty());
         let is_manager = info.control_available;
         let swarm_id = match (info.local_node_state.as_str(), is_manager, reported_id) {
@@ -111,7 +113,8 @@ impl DockerDriver {
 
     /// Reads Swarm's networks and services from dockerd, and those tasks that mirroring them needs.
     async fn read_swarm_lists(&self) -> Result<SwarmLists, DockerApiError> {
-        // If the kernel's IPVS is loaded, dockerd opens published ports itself.
+        // If the kernel's IPVS is loaded, dockerd opens published ports itself. With nftables, it also tries that
+        // without IPVS. vxmesh does not yield there, since the clients would then bypass the service's ingress rules.
         let has_ip_vs = Path::new(IP_VS).exists();
         let networks = self.api.get("/networks").await?;
         let stopping = self.api.get(STOPPING_TASKS_PATH).await?;

@@ -117,6 +117,11 @@ pub(crate) fn holder(port: u16, udp: bool) -> Option<PortHolder> {
     holder_among(pids, inode)
 }
 
+/// Whether dockerd or its userland proxy has the port.
+pub(crate) fn is_held_by_docker(socket: &ListenSocket) -> bool {
+    holder(socket.at.port(), socket.udp).is_some_and(|holder| matches!(&*holder.name, "dockerd" | "docker-proxy"))
+}
+
 /// Children inherit a socket, and may have lower PIDs than their parent, since PIDs wrap around. The parent is the one
 /// to name: a server's master process, not one of its workers.
 fn holder_among(pids: impl Iterator<Item = u32>, inode: u64) -> Option<PortHolder> {

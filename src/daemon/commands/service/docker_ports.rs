@@ -1,20 +1,33 @@
 //! The settings that a service loses at the ports that dockerd opens itself.
 //!
 //! On a kernel with ip_vs, dockerd does that for each service that was created outside the Docker context `vxmesh`.
+//! With nftables, it needs no ip_vs, and gets the ports that it binds before vxmesh does.
 //! The clients then reach the tasks on Docker's network `ingress`, at an interface that vxmesh does not see.
 
-use vxmesh_controlplane::tables::{NetworkRecord, ServiceRecord, Tables, listed};
+use std::collections::BTreeMap;
+
+use vxmesh_controlplane::tables::{Id, NetworkRecord, PortRange, Published, ServiceRecord, Tables, listed};
 use vxmesh_datapath::core::policy::{Direction, RuleSet, Subject};
 
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 
-pub(in crate::daemon) fn problems(tables: &Tables) -> impl Iterator<Item = ActiveProblem> {
-    tables.services().filter_map(|service| problem(tables, service))
+/// `bound_first` has, by service, the ports that the tables give to vxmesh but that Docker has bound on this host.
+pub(in crate::daemon) fn problems(
+    tables: &Tables,
+    mut bound_first: BTreeMap<Id, Vec<Published>>,
+) -> impl Iterator<Item = ActiveProblem> {
+    tables.services().filter_map(move |service| match bound_first.remove(&service.id) {
+        Some(ports) => problem_at(tables, service, &PortRange::join(ports)),
+        None => problem(tables, service),
+    })
 }
 
 /// `None` if Docker opens no port of the service, or the service has no setting to lose.
 pub(in crate::daemon) fn problem(tables: &Tables, service: &ServiceRecord) -> Option<ActiveProblem> {
-    let ports = &service.engine.opened_by_docker;
+    problem_at(tables, service, &service.engine.opened_by_docker)
+}
+
+fn problem_at(tables: &Tables, service: &ServiceRecord, ports: &[PortRange]) -> Option<ActiveProblem> {
     if ports.is_empty() {
         return None;
     }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::{Id, InterfaceAddress, ListenSocket, PublishedPortState};
+use vxmesh_controlplane::tables::{Id, InterfaceAddress, ListenSocket, Published, PublishedPortState, ServiceRecord};
 use vxmesh_datapath::core::edge::message::{EdgeBacklog, EdgeOrder, EdgeQuotaOwner, EdgeQuotaReached, EdgeReport};
 use vxmesh_datapath::core::edge::{EDGE_V4, EDGE_V6, FLOWS_V4, FLOWS_V6};
 use vxmesh_datapath::core::family::IpFamily;
@@ -20,6 +20,7 @@ use vxmesh_datapath::core::stats::drops::DropReason;
 use vxmesh_datapath::core::switch::RefusedPacket;
 use vxmesh_datapath::workers::edge::EdgeLink;
 
+use self::docker_mesh::DockerMeshPorts;
 use self::host_tap::HostTap;
 use self::other_family::OtherFamilyPorts;
 use self::ports::{ClosedPorts, OwnAddresses, RunningEdge};
@@ -29,12 +30,14 @@ use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::shared::state::{DaemonShared, locked};
 use crate::host::error::{Error, failed};
 use crate::host::net::netlink::{Netlink, has_ipv6};
+use crate::host::process::bindings;
 use crate::host::process::edge_process::EDGE_SOCKET;
 use crate::host::process::liveness::{ProcessLiveness, is_hung_up};
 use crate::host::sandbox::interface::{OpenedTap, open_tap};
 use crate::host::sandbox::netns::Namespace;
 use crate::host::sandbox::tx_stats::{self, TxStats};
 
+mod docker_mesh;
 mod egress;
 mod host_addresses;
 mod host_tap;
@@ -70,6 +73,8 @@ struct EdgeSupervisorState {
     problem: Option<ActiveProblem>,
     /// Published ports that this host cannot open, and why.
     failed: BTreeMap<ListenSocket, String>,
+    /// Those of the failed ports that are open all the same.
+    docker_mesh: DockerMeshPorts,
     /// The last reading, which is valid until the kernel reports a change.
     addresses: Option<OwnAddresses>,
 }
@@ -91,7 +96,7 @@ impl EdgeSupervisorState {
         let mut problems = Vec::from_iter(self.problem.clone());
         problems.extend(egress_problem);
         self.check_process(&mut problems);
-        problems.extend(ports::problems(&self.failed));
+        problems.extend(ports::problems(self.failed.iter().filter(|(socket, _)| !self.docker_mesh.contains(socket))));
         problems.extend(ports::conflicts(port_states));
         problems
     }
@@ -119,6 +124,7 @@ impl EdgeSupervisorState {
 
         EdgeStatus {
             closed: ports::closed(port_states, &self.failed, &lingering, why_no_process),
+            in_docker_mesh: self.docker_mesh.by_service.clone(),
             other_family,
             old: running.map(|running| &running.program).filter(|program| !program.is_own).cloned(),
             namespace: running.map(|running| running.namespace.clone()),
@@ -130,6 +136,7 @@ impl EdgeSupervisorState {
 #[derive(Debug, Default)]
 struct EdgeStatus {
     closed: ClosedPorts,
+    in_docker_mesh: BTreeMap<Id, Vec<Published>>,
     other_family: OtherFamilyPorts,
     /// The edge process's binary, if it is not the daemon's own.
     old: Option<EdgeBinary>,
@@ -167,6 +174,7 @@ impl EdgeSupervisor {
         ports::vacate_source_ports(&self.shared, &port_states);
         let egress_problem = self.reconcile_egress_and_ports(edge, &addresses, &port_states, suspended);
         edge.addresses = addresses.ok();
+        self.find_docker_mesh_ports(edge, &port_states);
 
         let reachable = self.record_reachable_families(edge.addresses.as_ref());
         let other_family = self.find_other_family_ports(&reachable, &port_states);
@@ -177,6 +185,29 @@ impl EdgeSupervisor {
         // Keep a copy for the `status` command, so that it need not wait for the lock that this function holds.
         let status = edge.status(&port_states, other_family);
         *locked(&self.last_status) = status;
+    }
+
+    /// Finds the ports that could not be bound because Docker's routing mesh serves them, and corrects their reasons.
+    fn find_docker_mesh_ports(&self, edge: &mut EdgeSupervisorState, port_states: &[PublishedPortState]) {
+        let mut candidates = Vec::new();
+        let state = self.shared.lock();
+        if state.docker_balances_with_nftables && !edge.failed.is_empty() {
+            for port_state in port_states {
+                let Published { published, protocol, .. } = port_state.port;
+                let service = state.node.tables.get_service(&port_state.owner);
+                // dockerd also has the ports of `docker run -p`, which lead to another container.
+                let is_of_container =
+                    state.engine_ports.0.iter().any(|(at, of)| Some(at.port()) == published && *of == protocol);
+                if service.is_some_and(ServiceRecord::is_of_swarm) && !is_of_container {
+                    candidates.push(port_state);
+                }
+            }
+        }
+        // The search for a port's holder takes time.
+        drop(state);
+
+        edge.docker_mesh.update(candidates.into_iter(), &edge.failed, bindings::is_held_by_docker);
+        edge.docker_mesh.explain(&mut edge.failed);
     }
 
     /// Tells the other components in which families this host has clients. Returns the addresses that those call.
@@ -283,6 +314,11 @@ impl EdgeSupervisor {
     /// The closed ports of a service or endpoint on this host.
     pub(in crate::daemon) fn closed_ports(&self, owner: &Id) -> Vec<api::ClosedPort> {
         locked(&self.last_status).closed.get(owner).cloned().unwrap_or_default()
+    }
+
+    /// The ports that Docker's routing mesh has bound on this host before vxmesh could, by service.
+    pub(in crate::daemon) fn ports_in_docker_mesh(&self) -> BTreeMap<Id, Vec<Published>> {
+        locked(&self.last_status).in_docker_mesh.clone()
     }
 
     /// The problem that the edge process is of another version, with what a restart of it would cost.

@@ -442,9 +442,9 @@ impl FailedPortRange<'_> {
 }
 
 /// The ports that this host cannot open. Consecutive ports are one problem.
-pub(super) fn problems(failed: &BTreeMap<ListenSocket, String>) -> Vec<ActiveProblem> {
+pub(super) fn problems<'a>(failed: impl Iterator<Item = (&'a ListenSocket, &'a String)>) -> Vec<ActiveProblem> {
     // A set, because a port can fail at several addresses.
-    let ports = failed.iter().map(|(binding, reason)| (binding.udp, reason, binding.at.port())).into_set();
+    let ports = failed.map(|(binding, reason)| (binding.udp, reason, binding.at.port())).into_set();
 
     let mut ranges: Vec<FailedPortRange> = Vec::new();
     for (udp, reason, port) in ports {

@@ -48,6 +48,11 @@ impl Control {
         ports.save(&self.store)
     }
 
+    /// Records, for `status`, whether dockerd runs Swarm's routing mesh without ip_vs.
+    pub(crate) fn set_docker_balances_with_nftables(&self, with_nftables: bool) {
+        self.lock().docker_balances_with_nftables = with_nftables;
+    }
+
     /// Whether IPv6 clients from the internet can reach this host. Blocks.
     pub(crate) fn has_public_ipv6(&self) -> Result<bool, Error> {
         let addresses = self.own.run(|| Netlink::open()?.addresses())?;

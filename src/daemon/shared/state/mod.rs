@@ -131,6 +131,8 @@ pub(in crate::daemon) struct DaemonState {
     /// `allow-privileged-ports`, as of the last SIGHUP.
     pub(in crate::daemon) allow_privileged_ports: Vec<IpNet>,
     pub(in crate::daemon) engine_ports: EnginePorts,
+    /// Whether this host's dockerd runs Swarm's routing mesh without ip_vs.
+    pub(in crate::daemon) docker_balances_with_nftables: bool,
     /// The names of the containers that see IPv6 clients as the gateway of Docker's bridge, by one endpoint of each.
     pub(in crate::daemon) containers_with_hidden_clients: BTreeMap<Id, String>,
     /// The address families in which other machines can call this host.
@@ -182,6 +184,7 @@ impl DaemonState {
             allow_egress: options.allow_egress.clone(),
             allow_privileged_ports: options.allow_privileged_ports.clone(),
             engine_ports,
+            docker_balances_with_nftables: false,
             containers_with_hidden_clients: BTreeMap::new(),
             reachable_families: BTreeSet::new(),
             docker_notes: Vec::new(),
