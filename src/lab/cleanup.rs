@@ -25,7 +25,7 @@ use crate::host::process::fd_store::PreviousHolder;
 /// How long an edge process may take to exit.
 const LAB_EDGE_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Kills the processes and removes the directory when the last clone is dropped, or when [`LabGuard::clean`] is called.
+/// Kills the processes and removes the directory when the last clone is dropped, or when `LabGuard::clean` is called.
 #[derive(Clone, Debug)]
 pub struct LabGuard {
     held: Arc<Mutex<LabResources>>,

@@ -33,7 +33,7 @@ impl Tables {
         }
     }
 
-    /// As [`Tables::set_path_mtu`]. Returns the networks whose MTU has risen because the path has grown. A path that is
+    /// As `Tables::set_path_mtu`. Returns the networks whose MTU has risen because the path has grown. A path that is
     /// only forgotten does not count, since its host may soon have a container again.
     pub fn update_path_mtu(&mut self, vtep: IpAddr, mtu: Option<u16>) -> Vec<Id> {
         let has_grown = self.path_mtus.get(&vtep).is_some_and(|before| mtu > Some(*before));

@@ -7,7 +7,7 @@
 //! | `cpu_wait` | how long threads wait for a core; a cgroup's CPU quota |
 //! | `static_glibc` | name resolution in a static binary |
 //! | `socket_file` | listens at unix sockets, and removes no files of others |
-//! | [`text`], `redact` | decodes UTF-8 and UTF-16 files; removes tokens from text |
+//! | `text`, `redact` | decodes UTF-8 and UTF-16 files; removes tokens from text |
 //! | `proc_tables` | a process's mounts and unix sockets |
 //! | `progress`, `stderr` | a progress line on a terminal; failures and warnings |
 

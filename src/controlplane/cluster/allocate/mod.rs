@@ -120,7 +120,7 @@ fn numbers_of_family(nets: &[IpNet], is_ipv4: bool) -> RangeSet {
 
 impl IpamView {
     /// Returns the lowest free address of the part of a pool that addresses are chosen from, but former static
-    /// addresses last. `used` must come from [`used_of_pool`].
+    /// addresses last. `used` must come from `used_of_pool`.
     pub fn address(&self, pool: &IpamPool) -> IpamResult<IpAddr> {
         let part = pool.part();
         if let Some(number) = self.lowest_free_of_long_ranges(part.into()) {

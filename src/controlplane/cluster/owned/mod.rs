@@ -5,13 +5,13 @@
 //!
 //! 1. Each node writes only its own [`OwnedRanges`], and stores a change before other nodes learn of the
 //!    change.
-//! 2. A range that is given away leaves `ranges` at once ([`OwnedRanges::grant`]). The taker owns the range
+//! 2. A range that is given away leaves `ranges` at once (`OwnedRanges::grant`). The taker owns the range
 //!    once it has received the giver's entry ([`OwnedRanges::take`]). Transfers are numbered, so that none is
 //!    taken twice.
 //! 3. A removed node's ranges have no owner at first. Each member that learns of the removal takes no more
 //!    transfers from that node, and forgets its own transfers to the node ([`OwnedRanges::forget`]). The successor
 //!    then asks each member whether it has the same tables. When all have had them, the successor takes the rest of the
-//!    resource ([`OwnedRanges::take_rest`]).
+//!    resource (`OwnedRanges::take_rest`).
 //! 4. A node allocates only from its own `ranges`, and gives away no numbers that are in use, unless the taker provably
 //!    knows of the use.
 

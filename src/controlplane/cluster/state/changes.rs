@@ -30,7 +30,7 @@ impl ClusterState {
         self.after_changes(now);
     }
 
-    /// Merges the entries of a response to the daemon's request, such as that of [`ClusterState::request_range`].
+    /// Merges the entries of a response to the daemon's request, such as that of `ClusterState::request_range`.
     pub fn merge_entries(&mut self, now: Now, from: NodeId, response: RpcResponse) -> Result<(), String> {
         match response {
             RpcResponse::Entries(entries) => self.learn(now, from, entries),

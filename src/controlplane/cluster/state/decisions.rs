@@ -102,7 +102,7 @@ impl ClusterState {
         Ok(RpcRequest::Leave(own_entries.cloned().collect()))
     }
 
-    /// Withdraws [`ClusterState::leave_request`]: this node stays a member.
+    /// Withdraws `ClusterState::leave_request`: this node stays a member.
     pub fn stay(&mut self, now: Now) {
         self.local.rewrite_node(|node| node.leaving = false);
         self.after_changes(now);

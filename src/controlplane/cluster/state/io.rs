@@ -92,7 +92,7 @@ pub enum ClusterOutput {
     /// This node was removed because it has been away for too long. The host may join again.
     Forgotten,
     /// [`ClusterState::is_visible`](super::ClusterState::is_visible),
-    /// [`ClusterState::is_unheard`](super::ClusterState::is_unheard) or
+    /// `ClusterState::is_unheard` or
     /// [`ClusterState::is_silent`](super::ClusterState::is_silent) may have changed for a node, or its
     /// [`DiskReport`](super::DiskReport).
     Visible,

@@ -5,7 +5,7 @@ use crate::tables::service::check::strip_tasks;
 use crate::tables::{BACKEND_OF_LABEL, EndpointRecord, Id, Refusal, ServiceRecord, Tables};
 
 impl Tables {
-    /// Checks a new or changed service, and its names against all others. [`Tables::assign_ports`]
+    /// Checks a new or changed service, and its names against all others. `Tables::assign_ports`
     /// checks the ports.
     pub fn check_service(&self, service: &ServiceRecord) -> Result<(), Refusal> {
         service.entry().check()?;

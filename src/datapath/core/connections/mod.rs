@@ -35,7 +35,7 @@
 //! # Bounds
 //!
 //! A container has at most [`MAX_RECORDS_PER_CONTAINER`] records, and the host [`MAX_RECORDS_PER_HOST`]. Each container
-//! may always have [`GUARANTEED_RECORDS`]. Packets without a record still count for their container. Under
+//! may always have `GUARANTEED_RECORDS`. Packets without a record still count for their container. Under
 //! rules, a connection that finds no room evicts one of its container's records, or else is refused. A shard cannot
 //! evict another shard's records, so each sweep makes room in advance while the host's table is nearly full.
 

@@ -1,9 +1,9 @@
 //! The handover protocol for upgrades: an old edge process passes its sockets (SCM_RIGHTS) and their state to a new
 //! one, over a pair of SOCK_SEQPACKET sockets:
 //!
-//! 1. The new process sends [`HANDOVER_READY`].
+//! 1. The new process sends `HANDOVER_READY`.
 //! 2. The old process sends [`HandoverItem`]s, one a message, each with its descriptors.
-//! 3. The new process sends [`HANDOVER_TAKEN`], and the old process ends. Without this answer, the old
+//! 3. The new process sends `HANDOVER_TAKEN`, and the old process ends. Without this answer, the old
 //!    process continues.
 //!
 //! Later versions read these messages. Variants are therefore only appended, and none is changed.

@@ -10,10 +10,10 @@
 //!
 //! * **Time alone refuses no size.** A full queue or a peer without CPU time delays probes of all sizes. A probe that
 //!   may be too large is therefore followed by the shortest possible one, and counts as lost only if that one is
-//!   answered (as in RFC 9002, section 6.1). [`MAX_PMTU_PROBES`] such losses refuse the size.
+//!   answered (as in RFC 9002, section 6.1). `MAX_PMTU_PROBES` such losses refuse the size.
 //! * **A late answer counts.** Each transmission has its own nonce, so it also gives a round-trip time.
 //! * **A refusal may be chance, and paths grow.** Each trial begins with one probe of the refused size.
-//! * **A silent peer keeps its size.** It is silent after [`MAX_PMTU_PROBES`] timeouts without any answer, and is then
+//! * **A silent peer keeps its size.** It is silent after `MAX_PMTU_PROBES` timeouts without any answer, and is then
 //!   probed with exponential backoff.
 
 #[cfg(test)]

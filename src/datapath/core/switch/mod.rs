@@ -20,9 +20,9 @@
 //! limits of its own containers. Two shards work together as two hosts do:
 //!
 //! * The sender's switch decides where a frame goes. If the receiver belongs to another shard, that shard's switch must
-//!   see the frame too ([`Switch::on_shard_frame`]). Any switch can decide about a frame from a VTEP.
+//!   see the frame too (`Switch::on_shard_frame`). Any switch can decide about a frame from a VTEP.
 //! * After [`FrameVerdict::Common`], give the same frame to the common shard's switch.
-//! * Give [`Switch::take_fdb_updates`] to all other switches.
+//! * Give `Switch::take_fdb_updates` to all other switches.
 //!
 //! # Parts
 //!
