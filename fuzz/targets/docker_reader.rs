@@ -20,7 +20,13 @@ fuzz_target!(|input: &[u8]| {
             assert!(method == "GET" && (filter.with_stopped || filter.states.is_empty()));
             filter.names.iter().for_each(|pattern| _ = pattern.matches(path));
         }
-        Ok(ReaderCall::Inspect(named)) => assert!(method == "GET" && !named.is_empty() && !named.contains('/')),
+        Ok(ReaderCall::Inspect(named) | ReaderCall::InspectNetwork(named)) => {
+            assert!(method == "GET" && !named.is_empty() && !named.contains('/'));
+        }
+        Ok(ReaderCall::Events(filter)) => {
+            assert_eq!(method, "GET");
+            _ = filter.accepts(path);
+        }
         Ok(_) => assert_eq!(method, "GET"),
         Err(RefusedCall(status, message)) => assert!((400..500).contains(&status) && !message.is_empty()),
     }

@@ -58,10 +58,15 @@ pub(crate) struct ContainerDetails {
     pub(crate) labels: BTreeMap<String, String>,
     /// The ports that it exposes or publishes, by their numbers in the container.
     pub(crate) ports: BTreeSet<(u16, Protocol)>,
+    /// The image's name, as the user has given it. A host with 0.10 sends none.
+    #[serde(default)]
+    pub(crate) image: String,
+    /// The time of its creation, in nanoseconds since 1970. A host with 0.10 sends none.
+    pub(crate) created: Option<u64>,
 }
 
 impl ContainerDetails {
-    /// As for Docker, a paused container runs too.
+    /// Whether it has a process. As for Docker, a paused container runs too.
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.state.as_str(), "running" | "paused")
     }

@@ -39,6 +39,9 @@ const COMPOSE_SERVICE_LABEL: &str = "com.docker.compose.service";
 pub(super) struct ContainerInspect {
     pub(super) id: ContainerId,
     pub(super) name: String,
+    /// RFC 3339, UTC.
+    #[serde(default)]
+    pub(super) created: String,
     /// The image's id.
     #[serde(default)]
     image: String,
@@ -113,6 +116,9 @@ pub(super) enum ReportedHealth {
 pub(super) struct ContainerConfig {
     #[serde(default, deserialize_with = "nullable")]
     pub(super) labels: BTreeMap<String, String>,
+    /// The image's name, as the user has given it.
+    #[serde(default)]
+    pub(super) image: String,
     #[serde(default)]
     hostname: String,
     #[serde(default)]
@@ -163,9 +169,9 @@ pub(super) struct DockerPortBinding {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct DockerEndpointSettings {
-    #[serde(rename = "NetworkID")]
+    #[serde(default, rename = "NetworkID")]
     pub(super) network: DockerNetworkId,
-    #[serde(rename = "EndpointID")]
+    #[serde(default, rename = "EndpointID")]
     pub(super) endpoint: String,
     pub(super) aliases: Option<Vec<String>>,
     /// `TARGET` or `TARGET:ALIAS`.

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -19,10 +18,11 @@ use vxmesh_controlplane::compact::CollectBTree;
 use super::api::{DockerApi, DockerApiError};
 use super::container_records::{ContainerKind, NetworksPoll};
 use super::ids::{ContainerId, DockerNetworkId};
-use super::inspect::service_of_label;
-use super::running_list::{ListedHostConfig, own_name};
+use super::inspect::{DockerEndpointSettings, service_of_label};
+use super::running_list::{ListedHostConfig, ListedPort, own_name};
 use super::state::DockerDriver;
 use super::summary::ContainerSummary;
+use crate::api::container_list::ContainerDetails;
 use crate::client::encode;
 use crate::engine::containers::nullable;
 use crate::engine::settings::{READER_LABEL, first_setting};
@@ -48,6 +48,16 @@ pub(super) struct ListedContainer {
     names: Vec<String>,
     #[serde(default)]
     state: String,
+    /// For people, such as `Up 2 hours (healthy)`.
+    #[serde(default)]
+    status: String,
+    /// The image's name, or its id if the name now belongs to another image.
+    #[serde(default)]
+    image: String,
+    /// Seconds since 1970.
+    created: Option<i64>,
+    #[serde(default, deserialize_with = "nullable")]
+    ports: Vec<ListedPort>,
     #[serde(default, deserialize_with = "nullable")]
     labels: BTreeMap<String, String>,
     #[serde(default, deserialize_with = "nullable")]
@@ -61,7 +71,7 @@ pub(super) struct ListedContainer {
 struct ListedNetworks {
     /// By name, or by id if the user has typed that.
     #[serde(default, deserialize_with = "nullable")]
-    networks: BTreeMap<String, IgnoredAny>,
+    networks: BTreeMap<String, DockerEndpointSettings>,
 }
 
 impl ListedContainer {
@@ -80,11 +90,44 @@ impl ListedContainer {
         self.state != "running" && (needs_image || self.next_networks().len() > 1)
     }
 
-    /// Only an inspection shows a container's health and ports, so this one counts as stopped until then.
+    /// What the list tells of the container. Unlike an inspection, it lacks the exposed ports of a container that is
+    /// off Docker's bridges, and the health of one that is paused or stopped.
     pub(super) fn summary(&self) -> ContainerSummary {
-        let state = if self.runs() { "created" } else { &self.state };
-        let name = own_name(&self.names).unwrap_or(&self.id);
-        ContainerSummary::of_stopped(&self.id, name, state, self.labels.clone(), &self.host_config.network_mode)
+        // A port is listed once for each socket at which it is published.
+        let mut bindings: BTreeMap<_, Option<Vec<_>>> = BTreeMap::new();
+        for port in &self.ports {
+            let Some(target) = port.target() else { continue };
+            let sockets = bindings.entry(target).or_default();
+            if let Some(socket) = port.host_socket() {
+                sockets.get_or_insert_default().push(socket);
+            }
+        }
+
+        let details = ContainerDetails {
+            id: self.id.to_string(),
+            name: own_name(&self.names).unwrap_or(&self.id).to_owned(),
+            state: self.state.clone(),
+            health: self.health_status().map(str::to_owned),
+            labels: self.labels.clone(),
+            ports: bindings.keys().copied().into_set(),
+            image: self.image.clone(),
+            created: self.created.and_then(|seconds| u64::try_from(seconds).ok()?.checked_mul(1_000_000_000)),
+        };
+        let networks = self.network_settings.networks.iter();
+        ContainerSummary {
+            details: Arc::new(details),
+            bindings,
+            network_mode: self.host_config.network_mode.clone(),
+            networks: networks.map(|(name, settings)| (name.clone(), settings.summary())).into_map(),
+            inspected: None,
+        }
+    }
+
+    /// Docker's word for its health, if it has a check, runs, and is not paused.
+    fn health_status(&self) -> Option<&str> {
+        let (_, remark) = self.status.strip_suffix(')')?.rsplit_once('(')?;
+        let word = remark.strip_prefix("health: ").unwrap_or(remark);
+        ["starting", "healthy", "unhealthy"].contains(&word).then_some(word)
     }
 
     /// The networks that the container joins at its next start. Without any, dockerd may go back to the first one.

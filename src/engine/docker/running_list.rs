@@ -42,12 +42,26 @@ pub(super) struct ListedHostConfig {
 /// A port that is only exposed has no address, and no public port.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ListedPort {
+pub(super) struct ListedPort {
+    #[serde(default)]
+    private_port: u16,
     #[serde(rename = "IP", default)]
     ip: String,
     public_port: Option<u16>,
     #[serde(rename = "Type")]
     protocol: String,
+}
+
+impl ListedPort {
+    /// The port in the container.
+    pub(super) fn target(&self) -> Option<(u16, Protocol)> {
+        Some((self.private_port, Protocol::named(&self.protocol)?))
+    }
+
+    /// The host's socket at which Docker publishes it.
+    pub(super) fn host_socket(&self) -> Option<SocketAddr> {
+        Some(SocketAddr::new(self.ip.parse::<IpAddr>().ok()?, self.public_port?))
+    }
 }
 
 /// A listed container also has a name below each container that links to it, such as `/web/db`.
@@ -70,10 +84,7 @@ impl RunningContainer {
 
     /// The host's sockets at which Docker publishes its ports.
     pub(super) fn published_ports(&self) -> impl Iterator<Item = (SocketAddr, Protocol)> {
-        self.ports.iter().filter_map(|port| {
-            let at = SocketAddr::new(port.ip.parse::<IpAddr>().ok()?, port.public_port?);
-            Some((at, Protocol::named(&port.protocol)?))
-        })
+        self.ports.iter().filter_map(|port| Some((port.host_socket()?, Protocol::named(&port.protocol)?)))
     }
 }
 

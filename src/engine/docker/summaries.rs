@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::Protocol;
@@ -21,7 +22,6 @@ use crate::api::container_list::ContainerDetails;
 impl ContainerInspect {
     pub(super) fn summary(&self) -> ContainerSummary {
         let published = &self.network_settings.ports;
-        // Docker lists no ports for a container that is off its bridges.
         let ports = published.keys().chain(self.config.exposed_ports.keys()).filter_map(|key| parse_port(key));
         let details = ContainerDetails {
             id: self.id.to_string(),
@@ -30,25 +30,42 @@ impl ContainerInspect {
             health: self.health_status().map(str::to_owned),
             labels: self.config.labels.clone(),
             ports: ports.into_set(),
+            image: self.config.image.clone(),
+            created: parse_unix_nanos(&self.created),
         };
 
         let mut bindings = BTreeMap::new();
         for (key, sockets) in published {
-            if let (Some(port), Some(sockets)) = (parse_port(key), sockets) {
-                bindings.insert(port, sockets.iter().filter_map(host_socket).collect());
+            if let Some(port) = parse_port(key) {
+                bindings.insert(port, sockets.as_ref().map(|it| it.iter().filter_map(host_socket).collect()));
             }
         }
 
-        // A container that has exited, or waits for its restart, lists its networks without endpoints.
-        let joined = self.network_settings.networks.iter().filter(|(_, settings)| !settings.endpoint.is_empty());
+        let networks = self.network_settings.networks.iter();
         ContainerSummary {
             details: Arc::new(details),
             bindings,
             network_mode: self.network_mode().to_owned(),
-            networks: joined.map(|(name, settings)| (name.clone(), connected_network(settings))).into_map(),
+            networks: networks.map(|(name, settings)| (name.clone(), settings.summary())).into_map(),
             inspected: Some(InspectedRun { image_path: self.image_path(), pid: self.pid() }),
         }
     }
+}
+
+impl DockerEndpointSettings {
+    pub(super) fn summary(&self) -> ConnectedNetwork {
+        ConnectedNetwork {
+            id: self.network.clone(),
+            endpoint: (!self.endpoint.is_empty()).then(|| ids::endpoint(&self.endpoint)),
+            addresses: [&self.ipv4, &self.ipv6].into_iter().filter_map(|ip| ip.parse().ok()).collect(),
+        }
+    }
+}
+
+/// Reads a time in RFC 3339 and UTC, as nanoseconds since 1970.
+fn parse_unix_nanos(text: &str) -> Option<u64> {
+    let since_1970 = humantime::parse_rfc3339(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    since_1970.as_nanos().try_into().ok()
 }
 
 /// Reads `80/tcp`, or `80` as an image may have it.
@@ -59,14 +76,6 @@ fn parse_port(key: &str) -> Option<(u16, Protocol)> {
 
 fn host_socket(binding: &DockerPortBinding) -> Option<SocketAddr> {
     Some(SocketAddr::new(binding.host_ip.parse().ok()?, binding.host_port.parse().ok()?))
-}
-
-fn connected_network(settings: &DockerEndpointSettings) -> ConnectedNetwork {
-    ConnectedNetwork {
-        id: settings.network.clone(),
-        endpoint: ids::endpoint(&settings.endpoint),
-        addresses: [&settings.ipv4, &settings.ipv6].into_iter().filter_map(|ip| ip.parse().ok()).collect(),
-    }
 }
 
 impl DockerDriver {

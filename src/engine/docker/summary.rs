@@ -1,6 +1,7 @@
 //! All that a reader of Docker's API can learn of a container. It has no environment, command, mounts or logs.
 
 use std::collections::BTreeMap;
+use std::iter::successors;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -13,11 +14,12 @@ use crate::api::container_list::ContainerDetails;
 pub(super) struct ContainerSummary {
     /// Shared, since labels are long and each reader's view has them.
     pub(super) details: Arc<ContainerDetails>,
-    /// The sockets of this host at which Docker publishes each port.
-    pub(super) bindings: BTreeMap<(u16, Protocol), Vec<SocketAddr>>,
+    /// The ports that Docker lists, each with the sockets of this host at which it is published. `None` if the port is
+    /// only exposed. Docker lists no ports for a container that is stopped, or off its bridges.
+    pub(super) bindings: BTreeMap<(u16, Protocol), Option<Vec<SocketAddr>>>,
     /// The network that the container was created on, or `host`, or `container:NAME`.
     pub(super) network_mode: String,
-    /// The networks that it is connected to now, by their names in this host's Docker.
+    /// Its networks, by their names in this host's Docker. A stopped container keeps them, without endpoints.
     pub(super) networks: BTreeMap<String, ConnectedNetwork>,
     /// `None` if the summary is not from an inspection. Readers do not get this.
     pub(super) inspected: Option<InspectedRun>,
@@ -25,8 +27,10 @@ pub(super) struct ContainerSummary {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ConnectedNetwork {
+    /// May be empty until the container's first start.
     pub(super) id: DockerNetworkId,
-    pub(super) endpoint: Id,
+    /// `None` while the container is stopped, or waits for its restart.
+    pub(super) endpoint: Option<Id>,
     pub(super) addresses: Vec<IpAddr>,
 }
 
@@ -39,33 +43,36 @@ pub(super) struct InspectedRun {
 }
 
 impl ContainerSummary {
-    pub(super) fn of_stopped(
-        id: &str,
-        name: &str,
-        state: &str,
-        labels: BTreeMap<String, String>,
-        network_mode: &str,
-    ) -> ContainerSummary {
-        let (id, name, state) = (id.to_owned(), name.to_owned(), state.to_owned());
-        let details = Arc::new(ContainerDetails { id, name, state, labels, ..ContainerDetails::default() });
-        ContainerSummary { details, network_mode: network_mode.to_owned(), ..ContainerSummary::default() }
+    /// Its endpoints on all kinds of networks. Docker also gives it one on `host` or `none`.
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = Id> {
+        self.networks.values().filter_map(|network| network.endpoint)
     }
 
-    /// The container of `--network container:NAME` among `all`, or else this one.
+    /// The container among `all` whose network namespace this one has joined by `--network container:NAME`, also by
+    /// way of others. Otherwise this one.
     pub(super) fn network_owner<'a>(&'a self, all: &'a [Arc<ContainerSummary>]) -> &'a ContainerSummary {
-        let named = self.network_mode.strip_prefix("container:");
-        named.and_then(|named| find_container(all, named)).unwrap_or(self)
+        let joined = successors(Some(self), |it| find_container(all, it.network_mode.strip_prefix("container:")?));
+        // Renames can make a cycle of names.
+        joined.take(all.len() + 1).last().unwrap_or(self)
     }
 }
 
-/// Finds a container as dockerd does: by its id, else by its name, else by the start of its id if that is unique. Of
-/// several with one name, the first counts.
 pub(super) fn find_container<'a>(all: &'a [Arc<ContainerSummary>], named: &str) -> Option<&'a ContainerSummary> {
-    let by_id = all.iter().find(|it| it.details.id == named);
-    let by_name = || all.iter().find(|it| it.details.name == named.trim_start_matches('/'));
+    find_by_id_or_name(all, named, |it| (&it.details.id, &it.details.name)).map(Arc::as_ref)
+}
+
+/// Finds a container or a network as dockerd does: by its id, else by its name, else by the start of its id if that is
+/// unique. Of several with one name, the first counts.
+pub(super) fn find_by_id_or_name<'a, T>(
+    all: &'a [T],
+    named: &str,
+    id_and_name: fn(&T) -> (&str, &str),
+) -> Option<&'a T> {
+    let by_id = all.iter().find(|it| id_and_name(it).0 == named);
+    let by_name = || all.iter().find(|it| id_and_name(it).1 == named.trim_start_matches('/'));
     let by_prefix = || {
-        let mut matching = all.iter().filter(|it| it.details.id.starts_with(named));
+        let mut matching = all.iter().filter(|it| id_and_name(it).0.starts_with(named));
         matching.next().filter(|_| matching.next().is_none())
     };
-    by_id.or_else(by_name).or_else(by_prefix).map(Arc::as_ref)
+    by_id.or_else(by_name).or_else(by_prefix)
 }

@@ -12,10 +12,10 @@ use vxmesh_controlplane::tables::Id;
 
 use super::peers::{ANSWER_TIME_LIMIT, RemoteContainer};
 use super::server;
-use super::view::{NetworkSummary, ReaderView};
+use super::view::{NetworkSummary, ReaderView, VisibleContainer};
 use crate::daemon::endpoints::engine::readers::OwnNamespace;
 use crate::engine::docker::ids::DockerNetworkId;
-use crate::engine::docker::summary::{ConnectedNetwork, ContainerSummary, find_container};
+use crate::engine::docker::summary::{ConnectedNetwork, ContainerSummary};
 use crate::host::dns::{DOCKER_API_PORT, RESOLVER_IP};
 use crate::host::error::{Error, failed};
 use crate::host::sandbox::netns;
@@ -64,20 +64,22 @@ impl ReaderListener {
     pub(super) fn publish(
         &self,
         id: &str,
-        local: &[Arc<ContainerSummary>],
+        local: &[VisibleContainer],
         remote: &[RemoteContainer],
         networks: Arc<[NetworkSummary]>,
     ) {
         // Without the reader's own inspection, the other hosts' containers would be missing.
-        let Some(reader) = find_container(local, id).filter(|reader| reader.details.is_running()) else { return };
+        let is_reader = |it: &&VisibleContainer| it.summary.details.id == id && it.summary.details.is_running();
+        let Some(reader) = local.iter().find(is_reader) else { return };
         let mut shared = ReaderNetworks::new();
-        for (name, connected) in &reader.networks {
-            if let Some(network) = self.namespace.networks.get(&connected.endpoint) {
+        for (name, connected) in &reader.summary.networks {
+            if let Some(network) = connected.endpoint.and_then(|endpoint| self.namespace.networks.get(&endpoint)) {
                 shared.insert(*network, (name, &connected.id));
             }
         }
 
-        let view = ReaderView { containers: visible_containers(local, remote, &shared), networks };
+        let containers = visible_containers(local, remote, &shared);
+        let view = ReaderView { host: reader.host.clone(), containers, networks };
         if self.view.borrow().as_deref() != Some(&view) {
             self.view.send_replace(Some(Arc::new(view)));
         }
@@ -96,30 +98,47 @@ fn bind() -> std::io::Result<TcpListener> {
     Ok(socket)
 }
 
+/// `all` containers of this `host` as readers see them. `is_ours` says whether an endpoint is on a network of vxmesh.
+pub(super) fn local_containers(
+    all: &[Arc<ContainerSummary>],
+    host: &str,
+    is_ours: impl Fn(Id) -> bool,
+) -> Vec<VisibleContainer> {
+    let host: Arc<str> = host.into();
+    let visible = all.iter().map(|summary| VisibleContainer {
+        summary: summary.clone(),
+        host: host.clone(),
+        has_vxmesh_endpoint: summary.details.is_running() && summary.network_owner(all).endpoints().any(&is_ours),
+    });
+    visible.collect()
+}
+
 /// All `local` containers, and the `remote` ones on the `shared` networks. These have no other networks, because
 /// Traefik may pick any that it sees, and no published ports, which are another host's.
 pub(super) fn visible_containers(
-    local: &[Arc<ContainerSummary>],
+    local: &[VisibleContainer],
     remote: &[RemoteContainer],
     shared: &ReaderNetworks<'_>,
-) -> Vec<Arc<ContainerSummary>> {
+) -> Vec<VisibleContainer> {
     let mut containers = local.to_vec();
     // Another host chooses its ids, and must not replace a container with that.
-    let mut ids = local.iter().map(|container| &container.details.id).into_set();
+    let mut ids = local.iter().map(|container| &container.summary.details.id).into_set();
 
-    for RemoteContainer { details, endpoints } in remote {
+    for RemoteContainer { details, host, endpoints } in remote {
         let mut networks = BTreeMap::new();
         for endpoint in endpoints {
             let Some((name, id)) = shared.get(&endpoint.network) else { continue };
             let addresses = endpoint.addresses.clone();
-            networks.insert((*name).clone(), ConnectedNetwork { id: (*id).clone(), endpoint: endpoint.id, addresses });
+            let connected = ConnectedNetwork { id: (*id).clone(), endpoint: Some(endpoint.id), addresses };
+            networks.insert((*name).clone(), connected);
         }
 
         if let Some(network_mode) = networks.keys().next().cloned()
             && ids.insert(&details.id)
         {
             let details = details.clone();
-            containers.push(Arc::new(ContainerSummary { details, network_mode, networks, ..Default::default() }));
+            let summary = Arc::new(ContainerSummary { details, network_mode, networks, ..Default::default() });
+            containers.push(VisibleContainer { summary, host: host.clone(), has_vxmesh_endpoint: true });
         }
     }
     containers

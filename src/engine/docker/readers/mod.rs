@@ -7,12 +7,14 @@
 //! | `listener` | one reader's socket, and its view |
 //! | `server`, `request` | HTTP with a reader, and the calls that it may make |
 //! | `view` | what a reader sees, in Docker's JSON |
+//! | `changes` | the events that tell a reader of a new view |
 //! | `peers` | asks other hosts for their containers |
 //! | `sharing` | answers them |
 //!
 //! One task owns all of this, and builds each reader's view anew when something has changed. Requests only read the
 //! view, so no reader can cause a call to dockerd or to another host.
 
+mod changes;
 mod label;
 mod listener;
 mod peers;
@@ -31,7 +33,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use vxmesh_controlplane::compact::CollectBTree;
 
-use self::listener::ReaderListener;
+use self::listener::{ReaderListener, local_containers};
 use self::peers::Peers;
 use self::sharing::Subscribers;
 use self::view::NetworkSummary;
@@ -154,7 +156,8 @@ impl Readers {
     /// Asks dockerd for what the summaries lack: whose a new label is, and for readers the details of a new network.
     fn start_lookup(&mut self, summaries: &[Arc<ContainerSummary>]) {
         let unchecked = self.docker.known().containers.ids_where(|record| label::unchecked_image(record).is_some());
-        let in_use = || summaries.iter().flat_map(|it| it.networks.values()).map(|network| &network.id);
+        let networks = || summaries.iter().flat_map(|it| it.networks.values());
+        let in_use = || networks().filter(|network| network.endpoint.is_some()).map(|network| &network.id);
         let has_all_networks = self.listeners.is_empty()
             || self.networks.as_ref().is_some_and(|listed| in_use().all(|id| listed.asked_for.contains(id)));
         if !self.lookup.is_empty() || (unchecked.is_empty() && has_all_networks) {
@@ -177,7 +180,11 @@ impl Readers {
             return;
         }
 
-        let local: Vec<_> = summaries.iter().map(|summary| self.without_lost_endpoints(summary)).collect();
+        let summaries: Vec<_> = summaries.iter().map(|summary| self.without_lost_endpoints(summary)).collect();
+        let local = self.docker.control.read_node(|node, _| {
+            let host = node.machine.name_of(&node.machine.me());
+            local_containers(&summaries, &host, |endpoint| node.attachments.contains_key(&endpoint))
+        });
         let remote = self.docker.control.read_node(|node, _| self.peers.containers(node));
         let networks = self.networks.as_ref().map(|listed| listed.all.clone()).unwrap_or_default();
         for (id, listener) in ready {
@@ -190,8 +197,8 @@ impl Readers {
     fn without_lost_endpoints(&self, summary: &Arc<ContainerSummary>) -> Arc<ContainerSummary> {
         let mut kept = summary.clone();
         for (name, network) in &summary.networks {
-            let is_in_tables =
-                self.docker.control.read_node(|node, _| node.attachments.contains_key(&network.endpoint));
+            let Some(endpoint) = network.endpoint else { continue };
+            let is_in_tables = self.docker.control.read_node(|node, _| node.attachments.contains_key(&endpoint));
             if !is_in_tables && self.docker.find_network(&network.id).is_some() {
                 Arc::make_mut(&mut kept).networks.remove(name);
             }

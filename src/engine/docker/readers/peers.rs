@@ -69,6 +69,8 @@ pub(super) struct PeerList {
 /// Another host's container, with its endpoints that are in the tables.
 pub(super) struct RemoteContainer {
     pub(super) details: Arc<ContainerDetails>,
+    /// The host's name in the tables, so that its list cannot claim another.
+    pub(super) host: Arc<str>,
     pub(super) endpoints: Vec<RemoteEndpoint>,
 }
 
@@ -126,6 +128,7 @@ impl Peers {
     pub(super) fn containers(&self, node: &NodeState) -> Vec<RemoteContainer> {
         let mut found = Vec::new();
         for (host, list) in &self.lists {
+            let name: Arc<str> = list.facts.name.as_str().into();
             for (details, ids) in &list.containers {
                 let records = ids.iter().filter_map(|id| node.tables.get_endpoint(id));
                 let endpoints: Vec<RemoteEndpoint> = records
@@ -133,7 +136,7 @@ impl Peers {
                     .map(|it| RemoteEndpoint { id: it.id, network: it.network, addresses: it.addresses.clone() })
                     .collect();
                 if !endpoints.is_empty() {
-                    found.push(RemoteContainer { details: details.clone(), endpoints });
+                    found.push(RemoteContainer { details: details.clone(), host: name.clone(), endpoints });
                 }
             }
         }

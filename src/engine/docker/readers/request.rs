@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-const SERVED_CALLS: &str = "vxmesh serves only a read-only part of Docker's API here: GET /_ping, /version, \
-    /containers/json, /containers/ID/json, /networks and /events";
+const SERVED_CALLS: &str = "vxmesh serves only a read-only part of Docker's API here: GET /_ping, /version, /info, \
+    /containers/json, /containers/ID/json, /networks, /networks/ID and /events";
+/// The actions that events can have.
+const SERVED_ACTIONS: [&str; 7] = ["create", "start", "restart", "health_status", "die", "stop", "destroy"];
 /// Each value is compared with each container.
 const MAX_FILTER_VALUES: usize = 64;
 
@@ -16,11 +18,14 @@ const MAX_FILTER_VALUES: usize = 64;
 pub(super) enum ReaderCall {
     Ping,
     Version,
+    Info,
     List(ListFilter),
     /// With an id or a name.
     Inspect(String),
     Networks,
-    Events,
+    /// With an id or a name.
+    InspectNetwork(String),
+    Events(EventFilter),
 }
 
 /// The HTTP status, and the message.
@@ -41,6 +46,12 @@ pub(super) struct ListFilter {
     pub(super) healths: Vec<String>,
     /// Names, or the beginnings of ids.
     pub(super) networks: Vec<String>,
+}
+
+/// The actions that a subscriber wants to hear of. None means all.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct EventFilter {
+    actions: Vec<String>,
 }
 
 /// The part of Docker's regular expressions that is plain text, with optional anchors.
@@ -70,13 +81,18 @@ impl ReaderCall {
         match (method, &route[..]) {
             ("GET" | "HEAD", ["_ping"]) => Ok(ReaderCall::Ping),
             ("GET", ["version"]) => Ok(ReaderCall::Version),
+            ("GET", ["info"]) => Ok(ReaderCall::Info),
             ("GET", ["containers", "json"]) => ListFilter::parse(query).map(ReaderCall::List),
             ("GET", ["containers", named, "json"]) if !named.is_empty() => Ok(ReaderCall::Inspect((*named).to_owned())),
             ("GET", ["networks"]) => match filters(query)?.keys().next() {
                 Some(key) => Err(unsupported(&format!("the filter {key:?} for networks"))),
                 None => Ok(ReaderCall::Networks),
             },
-            ("GET", ["events"]) => check_events_query(query).map(|()| ReaderCall::Events),
+            ("GET", ["networks", named]) if !named.is_empty() => {
+                refuse_parameters(query, &["verbose", "scope"])?;
+                Ok(ReaderCall::InspectNetwork((*named).to_owned()))
+            }
+            ("GET", ["events"]) => EventFilter::parse(query).map(ReaderCall::Events),
             ("GET" | "HEAD", _) => Err(RefusedCall(404, SERVED_CALLS.to_owned())),
             _ => Err(RefusedCall(403, SERVED_CALLS.to_owned())),
         }
@@ -138,14 +154,40 @@ impl NamePattern {
     }
 }
 
-/// All events are about containers, and none is kept.
-fn check_events_query(query: &BTreeMap<String, String>) -> Result<(), RefusedCall> {
-    refuse_parameters(query, &["since", "until"])?;
-    let is_served = |key: &str, values: &[String]| key == "type" && values.iter().any(|value| value == "container");
-    match filters(query)?.iter().find(|(key, values)| !is_served(key, values)) {
-        Some((key, _)) => Err(unsupported(&format!("the filter {key:?} for events, except as type=container"))),
-        None => Ok(()),
+impl EventFilter {
+    /// All events are local ones about containers, and none is kept. A filter that no event could pass is refused,
+    /// since its subscriber would wait for ever.
+    fn parse(query: &BTreeMap<String, String>) -> Result<EventFilter, RefusedCall> {
+        refuse_parameters(query, &["since", "until"])?;
+        let mut filters = filters(query)?;
+
+        for (key, values) in &filters {
+            let served: &[&str] = match key.as_str() {
+                "type" => &["container"],
+                "scope" => &["local"],
+                "event" => &SERVED_ACTIONS,
+                _ => return Err(unsupported(&format!("the filter {key:?} for events: use type, scope or event"))),
+            };
+            let is_served = |value: &String| served.contains(&if key == "event" { action_name(value) } else { value });
+            if !values.iter().any(is_served) {
+                let served = served.join(" or ");
+                return Err(RefusedCall(
+                    400,
+                    format!("vxmesh sends no such events: add {served} to the filter {key:?}"),
+                ));
+            }
+        }
+        Ok(EventFilter { actions: filters.remove("event").unwrap_or_default() })
     }
+
+    pub(super) fn accepts(&self, action: &str) -> bool {
+        self.actions.is_empty() || self.actions.iter().any(|wanted| wanted == action || wanted == action_name(action))
+    }
+}
+
+/// `health_status` of `health_status: healthy`. Other actions have nothing after their names.
+pub(super) fn action_name(action: &str) -> &str {
+    action.split_once(':').map_or(action, |(name, _)| name)
 }
 
 /// The values of the parameter `filters`, by their keys. A key without values is left out.

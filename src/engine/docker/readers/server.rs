@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -20,11 +20,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_datapath::core::limits::abridge::abridge;
 
-use super::request::{ReaderCall, RefusedCall};
+use super::changes::events_between;
+use super::request::{EventFilter, ReaderCall, RefusedCall};
 use super::view::ReaderView;
 
 /// The version of Docker's API that the server claims. It answers the same for any version in a path.
 const READER_API_VERSION: &str = "1.51";
+const SERVER_VERSION: &str = concat!("vxmesh-", env!("CARGO_PKG_VERSION"));
 pub(super) const MAX_READER_CONNECTIONS: usize = 32;
 /// In bytes. Bodies are never read.
 const MAX_READER_HEAD_SIZE: usize = 16 << 10;
@@ -124,32 +126,51 @@ fn answer<B>(request: &Request<B>, views: ViewReceiver, budget: TimeBudget) -> R
         (ReaderCall::Version, _) => json_response(&version()),
         // A proxy keeps its routes after an error, but drops those that a list omits.
         (_, None) => error(500, "vxmesh has not listed the containers of all hosts yet: try again"),
+        (ReaderCall::Info, Some(view)) => json_response(&info(&view)),
         (ReaderCall::List(filter), Some(view)) => json_response(&view.list(&filter)),
         (ReaderCall::Inspect(named), Some(view)) => match view.inspect(&named) {
             Some(container) => json_response(&container),
             None => error(404, &format!("No such container: {named}")),
         },
         (ReaderCall::Networks, Some(view)) => json_response(&json!(view.networks[..])),
-        (ReaderCall::Events, Some(_)) => events(views, budget),
+        (ReaderCall::InspectNetwork(named), Some(view)) => match view.network(&named) {
+            Some(network) => json_response(&json!(network)),
+            None => error(404, &format!("network {named} not found")),
+        },
+        (ReaderCall::Events(filter), Some(_)) => events(views, filter, budget),
     }
 }
 
 fn version() -> Value {
-    let version = concat!("vxmesh-", env!("CARGO_PKG_VERSION"));
-    json!({ "Version": version, "ApiVersion": READER_API_VERSION, "MinAPIVersion": "1.24", "Os": "linux" })
+    json!({ "Version": SERVER_VERSION, "ApiVersion": READER_API_VERSION, "MinAPIVersion": "1.24", "Os": "linux" })
 }
 
-/// Streams an event for each new view. Views that come while the client does not read share one event. The first comes
-/// at once, because Traefik lists before it subscribes, and would miss a change in between.
-fn events(views: ViewReceiver, budget: TimeBudget) -> Response {
-    let nothing_seen = Arc::new(ReaderView::default());
-    let lines = stream::unfold((views, nothing_seen), move |(mut views, seen)| {
+/// Swarm is inactive on every host, or a client would go on to ask for services, which are not served.
+fn info(view: &ReaderView) -> Value {
+    json!({
+        "Name": *view.host,
+        "ServerVersion": SERVER_VERSION,
+        "OSType": "linux",
+        "Containers": view.containers.len(),
+        "Swarm": { "LocalNodeState": "inactive" },
+    })
+}
+
+/// Streams the events of each new view. Views that come while the client does not read are merged. The first event
+/// comes at once, because Traefik lists before it subscribes, and would miss a change in between.
+fn events(views: ViewReceiver, filter: EventFilter, budget: TimeBudget) -> Response {
+    let nothing_seen: Option<Arc<ReaderView>> = None;
+    let lines = stream::unfold((views, filter, nothing_seen), move |(mut views, filter, mut seen)| {
         let budget = budget.clone();
         async move {
             loop {
                 let view = views.borrow_and_update().clone()?;
-                if let Some(event) = budget.spend(|| view.event_since(&seen)).await {
-                    return Some((Ok::<_, Infallible>(format!("{event}\n")), (views, view)));
+                let events = budget.spend(|| events_between(seen.as_deref(), &view, &filter, SystemTime::now())).await;
+                // Also if the filter has let nothing pass: the `die` after an unwanted `start` must be a change.
+                seen = Some(view);
+                if !events.is_empty() {
+                    let lines = String::from_iter(events.iter().map(|event| format!("{event}\n")));
+                    return Some((Ok::<_, Infallible>(lines), (views, filter, seen)));
                 }
                 views.changed().await.ok()?;
             }

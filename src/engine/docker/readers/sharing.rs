@@ -100,8 +100,7 @@ fn shared_list(docker: &DockerDriver, networks: &BTreeSet<Id>) -> Option<Contain
 pub(super) fn list_with_endpoints(all: &[Arc<ContainerSummary>], endpoints: &BTreeSet<Id>) -> ContainerList {
     let mut encoded = Vec::new();
     for container in all {
-        let networks = container.network_owner(all).networks.values();
-        let used: Vec<Id> = networks.map(|network| network.endpoint).filter(|id| endpoints.contains(id)).collect();
+        let used: Vec<Id> = container.network_owner(all).endpoints().filter(|id| endpoints.contains(id)).collect();
         let details = &container.details;
         if !used.is_empty() && details.is_running() && !details.labels.contains_key(SERVICE_ID_LABEL) {
             let shared = SharedContainer { details: (**details).clone(), endpoints: used };

@@ -1,23 +1,40 @@
 //! What one reader sees at a moment, and that in the JSON of Docker's API. Each field of an answer is named here.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::tables::Protocol;
 
 use super::request::ListFilter;
 use crate::engine::containers::nullable;
 use crate::engine::docker::ids::DockerNetworkId;
-use crate::engine::docker::summary::{ContainerSummary, find_container};
+use crate::engine::docker::summary::{ContainerSummary, find_by_id_or_name};
+
+/// Readers see this label on each container. It has the name of the container's host.
+const HOST_LABEL: &str = "vxmesh.host";
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ReaderView {
+    /// The name of the reader's own host.
+    pub(super) host: Arc<str>,
     /// Those of the reader's own host come first.
-    pub(super) containers: Vec<Arc<ContainerSummary>>,
+    pub(super) containers: Vec<VisibleContainer>,
     pub(super) networks: Arc<[NetworkSummary]>,
+}
+
+/// What Docker says of a container, and what only vxmesh knows of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct VisibleContainer {
+    pub(super) summary: Arc<ContainerSummary>,
+    /// The name of its host.
+    pub(super) host: Arc<str>,
+    /// Whether it runs in a network namespace that has an endpoint on a network of vxmesh.
+    pub(super) has_vxmesh_endpoint: bool,
 }
 
 /// All that a reader can learn of a network of its host.
@@ -40,45 +57,59 @@ impl ReaderView {
     }
 
     pub(super) fn inspect(&self, named: &str) -> Option<Value> {
-        find_container(&self.containers, named).map(inspection)
+        let found =
+            find_by_id_or_name(&self.containers, named, |it| (&it.summary.details.id, &it.summary.details.name));
+        found.map(inspection)
     }
 
-    /// One event for all that has changed since the view `before`. Clients list all containers again after each event,
-    /// so one for each container would only multiply their work.
-    pub(super) fn event_since(&self, before: &ReaderView) -> Option<Value> {
-        let mut old = before.containers.iter().map(|container| (&container.details.id, container)).into_map();
-        let mut first_changed = None;
-        for container in &self.containers {
-            let was = old.remove(&container.details.id);
-            if was != Some(container) {
-                first_changed.get_or_insert((container, was));
-            }
-        }
-
-        if let Some(gone) = old.values().next() {
-            return Some(event("die", gone));
-        }
-        let (container, was) = first_changed?;
-        let details = &container.details;
-        let has_new_health = was.is_some_and(|was| was.details.is_running() && was.details.health != details.health);
-        Some(match &details.health {
-            _ if !details.is_running() => event("die", container),
-            Some(health) if has_new_health => event(&format!("health_status: {health}"), container),
-            _ => event("start", container),
-        })
+    pub(super) fn network(&self, named: &str) -> Option<&NetworkSummary> {
+        find_by_id_or_name(&self.networks, named, |it| (&it.id, &it.name))
     }
 }
 
-fn passes(container: &ContainerSummary, filter: &ListFilter) -> bool {
-    let details = &container.details;
-    let has_label = |wanted: &String| match wanted.split_once('=') {
-        Some((key, value)) => details.labels.get(key).is_some_and(|own| own == value),
-        None => details.labels.contains_key(wanted),
-    };
-    let is_on =
-        |wanted: &String| container.networks.iter().any(|(name, it)| name == wanted || it.id.starts_with(wanted));
+impl VisibleContainer {
+    /// What Docker calls running, and lists by default. That includes a container that waits for its restart.
+    fn counts_as_running(&self) -> bool {
+        self.summary.details.is_running() || self.summary.details.state == "restarting"
+    }
 
-    (filter.with_stopped || details.is_running())
+    /// Its own labels, and [`HOST_LABEL`] in place of any that could pass for that.
+    fn labels(&self) -> BTreeMap<&str, &str> {
+        let own = self.summary.details.labels.iter().filter(|(key, _)| !passes_for_host_label(key));
+        own.map(|(key, value)| (key.as_str(), value.as_str())).chain([(HOST_LABEL, &*self.host)]).into_map()
+    }
+
+    /// The ports that Docker lists, with the sockets at which they are published.
+    ///
+    /// Docker lists none for a container that is off its bridges, so one on a network of vxmesh also gets those that it
+    /// exposes. No other may: Traefik would route to a port on `host` that the host's firewall closes.
+    fn ports(&self) -> BTreeMap<(u16, Protocol), Option<&[SocketAddr]>> {
+        let mut ports = self.summary.bindings.iter().map(|(port, sockets)| (*port, sockets.as_deref())).into_map();
+        if self.has_vxmesh_endpoint {
+            for port in &self.summary.details.ports {
+                ports.entry(*port).or_default();
+            }
+        }
+        ports
+    }
+}
+
+/// Prometheus turns all punctuation in a key into `_`, so `vxmesh-host` would overwrite [`HOST_LABEL`] there.
+fn passes_for_host_label(key: &str) -> bool {
+    let separator = key.strip_prefix("vxmesh").and_then(|rest| rest.strip_suffix("host"));
+    separator.and_then(|it| it.parse::<char>().ok()).is_some_and(|it| !it.is_ascii_alphanumeric())
+}
+
+fn passes(container: &VisibleContainer, filter: &ListFilter) -> bool {
+    let ContainerSummary { details, networks, .. } = &*container.summary;
+    let labels = container.labels();
+    let has_label = |wanted: &String| match wanted.split_once('=') {
+        Some((key, value)) => labels.get(key) == Some(&value),
+        None => labels.contains_key(wanted.as_str()),
+    };
+    let is_on = |wanted: &String| networks.iter().any(|(name, it)| name == wanted || it.id.starts_with(wanted));
+
+    (filter.with_stopped || container.counts_as_running())
         && filter.labels.iter().all(has_label)
         && is_unset_or_any(&filter.ids, |id| details.id.starts_with(id))
         && is_unset_or_any(&filter.names, |pattern| pattern.matches(&details.name))
@@ -91,11 +122,10 @@ fn is_unset_or_any<T>(values: &[T], matches: impl Fn(&T) -> bool) -> bool {
     values.is_empty() || values.iter().any(matches)
 }
 
-fn list_item(container: &ContainerSummary) -> Value {
-    let details = &container.details;
+fn list_item(container: &VisibleContainer) -> Value {
     let mut ports = Vec::new();
-    for port @ (number, protocol) in &details.ports {
-        let sockets = container.bindings.get(port).map_or(&[][..], Vec::as_slice);
+    for ((number, protocol), sockets) in container.ports() {
+        let sockets = sockets.unwrap_or_default();
         if sockets.is_empty() {
             ports.push(json!({ "PrivatePort": number, "Type": protocol }));
         }
@@ -104,39 +134,49 @@ fn list_item(container: &ContainerSummary) -> Value {
         }
     }
 
+    let details = &container.summary.details;
     json!({
         "Id": details.id,
         "Names": [format!("/{}", details.name)],
+        "Image": details.image,
+        "Created": Duration::from_nanos(details.created.unwrap_or(0)).as_secs(),
         "State": details.state,
-        "Labels": details.labels,
+        "Labels": container.labels(),
         "Ports": ports,
-        "HostConfig": { "NetworkMode": container.network_mode },
-        "NetworkSettings": { "Networks": networks(container) },
+        "HostConfig": { "NetworkMode": container.summary.network_mode },
+        "NetworkSettings": { "Networks": networks(&container.summary) },
     })
 }
 
-fn inspection(container: &ContainerSummary) -> Value {
-    let details = &container.details;
+fn inspection(container: &VisibleContainer) -> Value {
     let mut ports = serde_json::Map::new();
-    for port @ (number, protocol) in &details.ports {
-        let bindings: Option<Value> = container.bindings.get(port).map(|sockets| {
+    for ((number, protocol), sockets) in container.ports() {
+        let bindings: Option<Value> = sockets.map(|sockets| {
             sockets.iter().map(|at| json!({ "HostIp": at.ip(), "HostPort": at.port().to_string() })).collect()
         });
         ports.insert(format!("{number}/{protocol}"), json!(bindings));
     }
 
-    let mut state = json!({ "Running": details.is_running(), "Status": details.state });
+    let details = &container.summary.details;
+    let mut state = json!({ "Running": container.counts_as_running(), "Status": details.state });
     if let Some(health) = &details.health {
         state["Health"] = json!({ "Status": health });
     }
     json!({
         "Id": details.id,
         "Name": format!("/{}", details.name),
+        "Created": docker_time(details.created.unwrap_or(0)),
         "State": state,
-        "Config": { "Labels": details.labels },
-        "HostConfig": { "NetworkMode": container.network_mode },
-        "NetworkSettings": { "Ports": ports, "Networks": networks(container) },
+        "Config": { "Image": details.image, "Labels": container.labels() },
+        "HostConfig": { "NetworkMode": container.summary.network_mode },
+        "NetworkSettings": { "Ports": ports, "Networks": networks(&container.summary) },
     })
+}
+
+/// RFC 3339 as Docker writes it, without zeros at the end of the fraction.
+fn docker_time(unix_nanos: u64) -> String {
+    let text = humantime::format_rfc3339_nanos(UNIX_EPOCH + Duration::from_nanos(unix_nanos)).to_string();
+    format!("{}Z", text.trim_end_matches(['Z', '0']).trim_end_matches('.'))
 }
 
 fn networks(container: &ContainerSummary) -> Value {
@@ -149,9 +189,4 @@ fn networks(container: &ContainerSummary) -> Value {
         networks.insert(name.clone(), json!({ "NetworkID": network.id, "IPAddress": ipv4, "GlobalIPv6Address": ipv6 }));
     }
     networks.into()
-}
-
-fn event(action: &str, container: &ContainerSummary) -> Value {
-    let actor = json!({ "ID": container.details.id, "Attributes": { "name": container.details.name } });
-    json!({ "Type": "container", "Action": action, "Actor": actor })
 }
