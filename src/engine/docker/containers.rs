@@ -199,7 +199,10 @@ impl DockerDriver {
                     self.summarize(&container);
                 }
             }
-            ("container", "die", Some(id)) => _ = self.update_record(&id, |record| record.is_polled_backend = false),
+            ("container", "die", Some(id)) => {
+                self.update_record(&id, |record| record.is_polled_backend = false);
+                self.summarize_again(&id).await;
+            }
             ("network", "connect", container) => {
                 if let Some(id) = container {
                     self.sync_container_and_names(&id).await;
@@ -208,11 +211,21 @@ impl DockerDriver {
             }
             // Other events of containers must not reach the last arm, which would poll Swarm.
             ("container", ..) => {}
-            ("network", ..) => {
+            ("network", _, container) => {
                 self.swarm_changed.notify_one();
                 self.networks_changed.notify_one();
+                if let Some(id) = container {
+                    self.summarize_again(&id).await;
+                }
             }
             _ => self.swarm_changed.notify_one(),
+        }
+    }
+
+    /// Only an inspection tells whether a container that has exited will restart, and which networks it keeps.
+    async fn summarize_again(&self, id: &ContainerId) {
+        if let Ok(container) = self.container(id).await {
+            self.summarize(&container);
         }
     }
 
