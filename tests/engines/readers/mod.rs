@@ -1,11 +1,13 @@
 //! The read-only part of Docker's API that containers with the label `vxmesh.docker-api` get at 127.0.0.11:2375.
 
 mod long;
+mod same_as_socket;
 
 use serde_json::{Value, json};
 use support::engines::{self, Host, Underlay};
 use support::wait_until;
 
+use self::same_as_socket::CreationTime;
 use crate::swarm::eventually;
 
 const RUN: &str = "docker run --detach --stop-signal KILL";
@@ -83,7 +85,7 @@ fn only_readers_read_and_of_other_hosts_only_what_shares_a_network() {
     [a, b].into_iter().for_each(Host::start_vxmesh);
     form_cluster(&[a, b]);
 
-    let details = "--env PASSWORD=secret --label traefik.http.x=rule --expose 81";
+    let details = "--env PASSWORD=secret --label traefik.http.x=rule --label vxmesh.host=forged --expose 81";
     b.run(&format!("{RUN} --name far --network private {details} busybox web; docker network connect proxy far"));
     b.run(&format!("{RUN} --name vault --network private busybox sleep 999"));
     a.run(&format!("{RUN} --name reader --network proxy --publish 8080:80 {READER_LABEL} busybox sleep 999"));
@@ -102,7 +104,9 @@ fn only_readers_read_and_of_other_hosts_only_what_shares_a_network() {
     let id = &a.api("/networks/proxy")["Id"];
     let networks = json!({ "proxy": { "NetworkID": id, "IPAddress": on_proxy["IPAddress"], "GlobalIPv6Address": "" } });
     assert_eq!(far["NetworkSettings"], json!({ "Networks": networks, "Ports": { "81/tcp": null } }));
-    assert_eq!(far["Config"], json!({ "Labels": { "traefik.http.x": "rule" } }));
+    let labels = json!({ "traefik.http.x": "rule", "vxmesh.host": b.run("hostname") });
+    assert_eq!(far["Config"], json!({ "Image": "busybox", "Labels": labels }));
+    assert_eq!(far["Created"], b.api("/containers/far/json")["Created"]);
     assert!(!far.to_string().contains("secret") && get(a, "reader", "/containers/vault/json").is_none());
 
     check_allowlist(a);
@@ -114,9 +118,14 @@ fn only_readers_read_and_of_other_hosts_only_what_shares_a_network() {
         assert!(!connects(a, container, "2375"), "{container}");
     }
 
+    same_as_socket::check_networks_and_info(a, "reader");
+    same_as_socket::start_all_kinds(a);
+    same_as_socket::check_containers(a, "reader", CreationTime::Exact);
+
     a.kill_vxmesh();
     a.start_vxmesh();
     wait_listed(a, "jailed", "far", true);
+    same_as_socket::check_containers(a, "reader", CreationTime::WholeSeconds);
     b.run("docker network disconnect proxy far");
     wait_listed(a, "reader", "far", false);
 }
