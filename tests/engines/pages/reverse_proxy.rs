@@ -117,10 +117,11 @@ docker commit --change 'CMD ["/prometheus", "--config.file=/etc/prometheus/prome
 
         page.run(a);
         let targets = "curl --silent http://192.0.2.1:9091/api/v1/targets?state=active || true";
-        wait_until("Prometheus has each front container once", || {
+        wait_until("Prometheus has each front container once, with its host", || {
             let found = underlay.run(targets);
-            let count =
-                |project: &str| found.matches(&format!(r#""labels":{{"container":"{project}-{project}-1""#)).count();
+            let count = |project: &str| {
+                found.matches(&format!(r#""labels":{{"container":"{project}-{project}-1","host":"host-"#)).count()
+            };
             ["wiki", "blog", "shop", "traefik"].map(count) == [1, 1, 2, 0]
         });
         eventually(a, "vxmesh status --cluster --check");
