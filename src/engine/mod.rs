@@ -3,6 +3,7 @@
 
 pub(crate) mod behind_nat;
 pub mod cni;
+mod confirmation;
 mod containers;
 mod declared;
 pub mod docker;

@@ -25,6 +25,8 @@ pub(super) const BALANCING_KEYS: [&str; 4] = ["scheduler", "affinity", "drain", 
 
 /// Asks for the read-only part of Docker's API. It is no setting: its container stays plain.
 pub(super) const READER_LABEL: &str = "vxmesh.docker-api";
+/// Its only value.
+pub(super) const READ_ONLY: &str = "read-only";
 
 /// Where settings stand, among the keys of others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,6 +17,7 @@ use vxmesh_datapath::core::limits::bandwidth::{Bandwidth, BitRate};
 use vxmesh_datapath::core::policy::{Rule, RuleSpec};
 
 use self::backends::LocalEndpoint;
+use super::confirmation::ProblemConfirmation;
 use super::docker::proxy::PUBLISH_LABEL;
 use super::settings::{self, EngineSettings, READER_LABEL, SettingSource};
 use super::typos;
@@ -70,9 +71,7 @@ enum DeclaredSetting<'a> {
 /// The comparisons for one engine.
 #[derive(Default)]
 pub(super) struct LabelComparison {
-    /// The sentences of the last comparison's differences.
-    previous: BTreeSet<String>,
-    has_unconfirmed: bool,
+    confirmation: ProblemConfirmation,
 }
 
 impl LabelComparison {
@@ -80,18 +79,12 @@ impl LabelComparison {
     pub(super) fn compare(&mut self, control: &Control, containers: &[ReportedContainer]) -> Vec<ActiveProblem> {
         // A label can have thousands of rules, so they are parsed before the state's lock is taken.
         let declarations = declarations(containers);
-        let mut found = control.read_node(|node, _| differences(node, &declarations));
-
-        let current = found.iter().map(|problem| problem.what.clone()).into_set();
-        self.has_unconfirmed = !current.is_subset(&self.previous);
-        found.retain(|problem| self.previous.contains(&problem.what));
-        self.previous = current;
-        found
+        self.confirmation.confirm(control.read_node(|node, _| differences(node, &declarations)))
     }
 
     /// Whether the last comparison has found a new difference.
     pub(super) fn has_unconfirmed(&self) -> bool {
-        self.has_unconfirmed
+        self.confirmation.has_unconfirmed()
     }
 }
 

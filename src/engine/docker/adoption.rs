@@ -206,7 +206,11 @@ impl DockerDriver {
     /// A dockerd that is starting tries its containers before it lists its networks.
     fn name_while_dockerd_starts(&self, id: &Id) -> Option<String> {
         let known = self.known();
-        known.network_settings.get(id).filter(|_| !known.containers.are_listed()).map(|settings| settings.name.clone())
+        known
+            .network_settings
+            .get(id)
+            .filter(|_| !self.containers().has_all_containers())
+            .map(|settings| settings.name.clone())
     }
 
     /// Asks dockerd for a network's name, and adopts the cluster's network of that name if it can.
@@ -283,7 +287,7 @@ impl DockerDriver {
 
     /// Unlike an inspection of a container, the list waits for no lock that dockerd holds during a plug-in call.
     fn list_networks_now(&self) -> Result<Vec<NetworkListItem>, Error> {
-        let is_dockerd_up = self.known().containers.are_listed();
+        let is_dockerd_up = self.containers().has_all_containers();
         let timeout = if is_dockerd_up { NETWORK_LIST_TIMEOUT } else { STARTING_DOCKERD_TIMEOUT };
         let listed = Handle::current().block_on(list_networks(&self.api.with_timeout(timeout)));
         listed.map_err(|e| Error::Failed(format!("cannot read the names of Docker's networks ({e}): try again")))

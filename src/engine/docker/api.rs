@@ -33,7 +33,7 @@ const DOCKER_28_API_VERSION: u32 = 48;
 pub(super) const DOCKERD_AWAY_STATUS: StatusCode = StatusCode::BAD_GATEWAY;
 
 /// Why a request to dockerd failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum DockerApiError {
     /// The connection failed, broke or timed out.
     #[error("Docker's API at {0} does not answer: {1}")]

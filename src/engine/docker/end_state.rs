@@ -5,22 +5,21 @@
 //! | an endpoint of a running container | its container's id, its namespace and its names | this check |
 //! | a network without Swarm | its final name, and its counterpart in Docker | [`super::standalone`], every 2 s |
 //!
-//! The check reads the list that the jobs share, so while all is well it asks dockerd nothing. A difference is reported
-//! if it outlasts the repair in two rounds, of which the second has a new list.
+//! The check reads the containers' records, so while all is well it asks dockerd nothing. A difference is reported if
+//! it outlasts the repair.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
 
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::{Id, MissingName, listed};
+use vxmesh_controlplane::tables::{MissingName, listed};
 use vxmesh_datapath::core::limits::abridge::abridge;
 
-use super::ids::{self, ContainerId};
-use super::inspect::ContainerNetworkSettings;
-use super::running_list::RunningContainer;
+use super::containers::tracker::{ContainerRecord, TrackerInput};
+use super::ids;
+use super::inspect::{ContainerInspect, DockerEndpointSettings};
 use super::state::{DockerDriver, RefusedOffer};
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
+use crate::engine::confirmation::{Finding, FindingKey, ProblemConfirmation};
 
 const MAX_DOCKER_NOTES: usize = 10;
 
@@ -33,11 +32,11 @@ enum Difference {
     Harmless(String),
 }
 
-impl Difference {
-    fn sentence(&self) -> &String {
+impl Finding for Difference {
+    fn key(&self) -> FindingKey {
         match self {
-            Difference::Harmful(problem) | Difference::HarmfulToOtherHosts(problem) => &problem.what,
-            Difference::Harmless(note) => note,
+            Difference::Harmful(problem) | Difference::HarmfulToOtherHosts(problem) => problem.key(),
+            Difference::Harmless(note) => ("note", Some(note.clone())),
         }
     }
 }
@@ -51,33 +50,29 @@ pub(super) struct EndStateReport {
 
 #[derive(Default)]
 pub(super) struct EndStateCheck {
-    /// The sentences of the last round's differences.
-    previous: BTreeSet<String>,
+    confirmation: ProblemConfirmation,
 }
 
 impl EndStateCheck {
     /// One round. `running` is `None` while dockerd is away, which is a problem of its own.
     pub(super) async fn run(
         &mut self,
-        docker: &Arc<DockerDriver>,
-        running: Option<&[RunningContainer]>,
+        docker: &DockerDriver,
+        running: Option<&[Arc<ContainerInspect>]>,
         has_other_hosts: bool,
     ) -> EndStateReport {
-        let previous = std::mem::take(&mut self.previous);
-        let Some(running) = running else { return EndStateReport::default() };
-        // The list also has containers that wait between two restarts.
-        let running: Vec<&RunningContainer> = running.iter().filter(|container| !container.is_restarting()).collect();
+        let Some(running) = running else {
+            self.confirmation = ProblemConfirmation::default();
+            return EndStateReport::default();
+        };
 
-        let mut found = docker.repair_containers(&running).await;
-        found.extend(running.iter().flat_map(|container| docker.left_out_aliases(container)));
-        if found.iter().any(|difference| !previous.contains(difference.sentence())) {
-            docker.known().list_schedule.outdate_lists(Instant::now());
+        let mut found = Vec::new();
+        for container in running {
+            found.extend(docker.repair_container(container).await);
+            found.extend(docker.left_out_aliases(container));
         }
         found.extend(docker.network_differences());
-
-        self.previous = found.iter().map(|difference| difference.sentence().clone()).into_set();
-        found.retain(|difference| previous.contains(difference.sentence()));
-        report(found, has_other_hosts)
+        report(self.confirmation.confirm(found), has_other_hosts)
     }
 }
 
@@ -99,72 +94,50 @@ fn report(differences: Vec<Difference>, has_other_hosts: bool) -> EndStateReport
     report
 }
 
-/// A container's endpoints, each with Docker's name of its network. The tables know only those on our networks.
-fn endpoints(settings: &ContainerNetworkSettings) -> impl Iterator<Item = (&String, Id)> {
-    settings.networks.iter().map(|(network, joined)| (network, ids::endpoint(&joined.endpoint)))
-}
-
 impl DockerDriver {
-    /// Completes the endpoints of the `running` containers, and returns what they still lack. A container is judged
-    /// only if dockerd has just described it as running: it may have exited since the list, or be locked.
-    async fn repair_containers(self: &Arc<DockerDriver>, running: &[&RunningContainer]) -> Vec<Difference> {
-        let mut why_unmoved = BTreeMap::new();
-        let mut incomplete = Vec::new();
-        for container in running {
-            let mut is_complete = true;
-            for (_, endpoint) in endpoints(&container.network_settings) {
-                // This needs no inspection, so it also helps a container that is locked.
-                if let Err(e) = self.complete_late_interface(endpoint).await {
-                    why_unmoved.insert(endpoint, e);
-                    is_complete = false;
-                }
-                is_complete &= !self.is_undescribed(&container.id, container.name(), &endpoint);
-            }
-            if !is_complete {
-                incomplete.push(container.id.clone());
-            }
-        }
-
+    /// Completes the endpoints of a running container, and returns what they still lack. It is judged only if its
+    /// record is up to date: it may have exited since, or be locked.
+    async fn repair_container(&self, container: &ContainerInspect) -> Vec<Difference> {
         let mut found = Vec::new();
-        for container in self.sync_unless_locked(incomplete).await.iter().filter(|it| it.state.running) {
-            // Only the task of the events may describe it to the resolver.
-            self.schedule_inspection(&container.id);
-
-            let name = container.name.trim_start_matches('/');
-            for (network, endpoint) in endpoints(&container.network_settings) {
-                let problem = match why_unmoved.get(&endpoint).filter(|_| self.control.lacks_namespace(&endpoint)) {
-                    Some(why) => {
-                        codes::container_incomplete(name, network, "it cannot resolve the cluster's names", why)
-                    }
-                    None if self.is_undescribed(&container.id, name, &endpoint) => {
-                        let why = "the cluster has not taken Docker's description of it";
-                        codes::container_incomplete(name, network, "other hosts cannot resolve its names", why)
-                    }
-                    None => continue,
-                };
-                found.push(Difference::Harmful(problem));
-            }
+        for (network, joined) in &container.network_settings.networks {
+            // This needs no inspection, so it also helps a container that is locked.
+            let (harm, why) = match self.complete_late_interface(ids::endpoint(&joined.endpoint)).await {
+                Err(why) => ("it cannot resolve the cluster's names", why.to_string()),
+                Ok(()) if self.is_undescribed(container, joined) => {
+                    let why = "the cluster has not taken Docker's description of it";
+                    ("other hosts cannot resolve its names", why.to_owned())
+                }
+                Ok(()) => continue,
+            };
+            found.push(Difference::Harmful(codes::container_incomplete(container.name(), network, harm, why)));
         }
-        found
+        if found.is_empty() {
+            return found;
+        }
+
+        let is_up_to_date = self.containers().record(&container.id).is_some_and(ContainerRecord::is_up_to_date);
+        self.tell(TrackerInput::Incomplete(container.id.clone()));
+        if is_up_to_date { found } else { Vec::new() }
     }
 
-    /// Whether an endpoint lacks the id of its `container`, or a name that it could have. `name` is the container's.
-    fn is_undescribed(&self, container: &ContainerId, name: &str, endpoint: &Id) -> bool {
-        let aliases = self.chosen_aliases(container, endpoint);
+    /// Whether the endpoint that a container has `joined` lacks the container's id, or a name that it could have. The
+    /// tables know only those on our networks.
+    fn is_undescribed(&self, container: &ContainerInspect, joined: &DockerEndpointSettings) -> bool {
+        let aliases = container.chosen_aliases(joined);
         self.control.read_node(|node, _| {
-            let Some(endpoint) = node.tables.get_endpoint(endpoint) else { return false };
+            let Some(endpoint) = node.tables.get_endpoint(&ids::endpoint(&joined.endpoint)) else { return false };
             let is_missing = |name: &str| node.tables.missing_name(endpoint, name) == Some(MissingName::Undescribed);
+            let lacks_name = is_missing(container.name()) || aliases.iter().any(|alias| is_missing(alias));
 
-            node.attachments.contains_key(&endpoint.id)
-                && (endpoint.container.is_none() || is_missing(name) || aliases.iter().any(|alias| is_missing(alias)))
+            node.attachments.contains_key(&endpoint.id) && (endpoint.container.is_none() || lacks_name)
         })
     }
 
     /// The user's aliases that exceed an endpoint's limits. Only Docker's resolver on this host knows them.
-    fn left_out_aliases(&self, container: &RunningContainer) -> Vec<Difference> {
+    fn left_out_aliases(&self, container: &ContainerInspect) -> Vec<Difference> {
         let mut found = Vec::new();
-        for (network, endpoint) in endpoints(&container.network_settings) {
-            let mut aliases = self.chosen_aliases(&container.id, &endpoint);
+        for (network, joined) in &container.network_settings.networks {
+            let (endpoint, mut aliases) = (ids::endpoint(&joined.endpoint), container.chosen_aliases(joined));
             self.control.read_node(|node, _| {
                 let endpoint = node.tables.get_endpoint(&endpoint);
                 aliases.retain(|alias| {
@@ -183,16 +156,6 @@ impl DockerDriver {
             }
         }
         found
-    }
-
-    fn chosen_aliases(&self, container: &ContainerId, endpoint: &Id) -> Vec<String> {
-        let known = self.known();
-        known
-            .containers
-            .get(container)
-            .and_then(|record| record.chosen_aliases.get(endpoint))
-            .cloned()
-            .unwrap_or_default()
     }
 
     /// The networks that the reconciler has failed to name, or to create in Docker.

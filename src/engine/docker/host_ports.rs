@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::Deserialize;
 use vxmesh_controlplane::compact::CollectBTree;
@@ -12,7 +12,7 @@ use vxmesh_datapath::core::policy::is_public;
 
 use super::api::DockerApiError;
 use super::ids::{self, DockerNetworkId};
-use super::running_list::{RunningContainer, RunningList};
+use super::inspect::ContainerInspect;
 use super::state::DockerDriver;
 use crate::daemon::endpoints::engine::bridge_subnet::GATEWAY_BRIDGE;
 use crate::daemon::monitor::supervisor::Job;
@@ -25,10 +25,8 @@ const HOST_PORTS_JOB: Job = Job::of_docker(
     Duration::from_secs(5),
     "containers may be unable to reach ports published on Docker's bridges",
 );
-/// The events of many containers that start at once share one list.
-const MAX_HOST_PORTS_DELAY: Duration = Duration::from_millis(300);
-/// The delay, as a multiple of the time that the last list took. A short list comes before a script's next command.
-const HOST_PORTS_DELAY_FACTOR: u32 = 4;
+/// Containers that start at once share one round. It is short, so that the round comes before a script's next command.
+const HOST_PORTS_DELAY: Duration = Duration::from_millis(10);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -40,42 +38,34 @@ struct ListedNetwork {
     has_ipv6: bool,
 }
 
-impl RunningContainer {
-    /// Whether a port is published at a public IPv6 address, or at all IPv6 addresses.
-    fn publishes_for_ipv6(&self) -> bool {
-        let mut addresses = self.published_ports().map(|(at, _)| at.ip());
-        addresses.any(|ip| ip.is_ipv6() && (ip.is_unspecified() || is_public(ip)))
-    }
+/// Whether a container has a port at a public IPv6 address, or at all IPv6 addresses.
+fn publishes_for_ipv6(container: &ContainerInspect) -> bool {
+    let mut addresses = container.published_ports().into_iter().map(|(at, _)| at.ip());
+    addresses.any(|ip| ip.is_ipv6() && (ip.is_unspecified() || is_public(ip)))
 }
 
-/// Follows dockerd until the runtime shuts down.
-pub(super) async fn run(docker: Arc<DockerDriver>, running: RunningList) {
+/// Follows the containers until the runtime shuts down.
+pub(super) async fn run(docker: Arc<DockerDriver>) {
     let mut job = docker.control.supervisor.runner(HOST_PORTS_JOB);
     loop {
-        let began = Instant::now();
-        job.run(sync_ports(&docker, &running)).await;
-        let delay = (began.elapsed() * HOST_PORTS_DELAY_FACTOR).min(MAX_HOST_PORTS_DELAY);
-
+        job.run(sync_ports(&docker)).await;
         loop {
             tokio::select! {
-                () = docker.host_ports_changed.notified() => job.run_within(delay),
+                () = docker.host_ports_changed.notified() => job.run_within(HOST_PORTS_DELAY),
                 () = job.pause() => break,
             }
         }
     }
 }
 
-async fn sync_ports(docker: &DockerDriver, running: &RunningList) -> Result<(), Error> {
-    let listed = match running.get(docker).await {
-        // With `live-restore`, the ports stay open.
-        Err(DockerApiError::Away(..)) => return Ok(()),
-        listed => listed.map_err(|e| Error::Failed(e.to_string()))?,
-    };
-    let ports = listed.iter().flat_map(RunningContainer::published_ports).into_set();
+async fn sync_ports(docker: &DockerDriver) -> Result<(), Error> {
+    // With `live-restore`, the ports stay open while dockerd is away.
+    let Some(running) = docker.containers().running() else { return Ok(()) };
+    let ports = running.iter().flat_map(|container| container.published_ports()).into_set();
     let control = docker.control.clone();
     blocking(move || control.open_engine_ports(EnginePorts(ports))).await?;
 
-    let containers = containers_with_hidden_clients(docker, &listed).await?;
+    let containers = containers_with_hidden_clients(docker, &running).await?;
     docker.control.set_containers_with_hidden_clients(containers);
     Ok(())
 }
@@ -84,10 +74,10 @@ async fn sync_ports(docker: &DockerDriver, running: &RunningList) -> Result<(), 
 /// endpoints there. docker-proxy forwards those clients by IPv4, because the bridge has no IPv6.
 async fn containers_with_hidden_clients(
     docker: &DockerDriver,
-    listed: &[RunningContainer],
+    running: &[Arc<ContainerInspect>],
 ) -> Result<BTreeMap<Id, String>, Error> {
     let mut candidates = Vec::new();
-    for container in listed.iter().filter(|container| container.publishes_for_ipv6()) {
+    for container in running.iter().filter(|container| publishes_for_ipv6(container)) {
         let mut endpoints = container.network_settings.networks.values().map(|joined| ids::endpoint(&joined.endpoint));
         if let Some(endpoint) = endpoints.find(|id| docker.control.has_ipv6_beside_bridge(id)) {
             candidates.push((endpoint, container));

@@ -20,7 +20,7 @@ macro_rules! docker_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-        pub(super) struct $name(String);
+        pub(crate) struct $name(String);
 
         impl $name {
             pub(super) fn new(text: impl Into<String>) -> $name {

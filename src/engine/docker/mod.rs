@@ -23,30 +23,21 @@
 //! | `network_list` | what dockerd lists of those networks |
 //! | `adoption` | binds a network that dockerd creates again to the one that the cluster has kept |
 //! | `network_settings` | whether an older network of the same name can stand in for a new one |
-//! | `container_records` | what the daemon knows of Docker's containers |
-//! | `summary`, `summaries` | what readers may learn of a container; keeps that up to date |
+//! | `containers` | this host's containers: their records, names, services and labels |
+//! | `summary` | what readers may learn of a container |
 //! | `readers` | the read-only part of Docker's API, with the containers of all hosts |
 //! | `bridge` | decides who gets Docker's bridge |
-//! | `containers` | names, aliases and services of this host's containers |
-//! | `network_order` | tells the resolver the order of a container's networks, and its names on Docker's own |
-//! | `first_names` | reads those at the daemon's start, beside the restore |
-//! | `events` | reads dockerd's event stream |
-//! | `backend_health` | a container's state as a backend |
-//! | `creations` | follows the creations and removals of containers, and other changes of dockerd's lists |
-//! | `labelled`, `container_labels` | foresees containers with rules among their labels; applies labels |
+//! | `join_candidates` | foresees whether a container with rules may be the one that joins |
 //! | `plain_containers` | recognizes containers without rules at Join, so that they keep Docker's bridge |
-//! | `running_list`, `list_schedule` | the list of running containers that the jobs share; when to fetch a list |
-//! | `reported` | the containers whose labels are compared with what is in force |
+//! | `label_report` | the containers whose labels are compared with what is in force |
 //! | `inspect` | what dockerd reports about one container |
-//! | `unreadable` | containers whose inspection fails |
 //! | `revive` | restarts containers that dockerd has given up |
 //! | `swarm_role` | whether this host is a Swarm manager, or the leader |
 //! | `swarm` | mirrors Swarm's networks and services into the cluster |
 //! | `host_ports` | opens the ports that Docker's bridges publish to our containers |
 //! | `problems` | what is wrong between dockerd and the daemon |
 //! | `end_state` | compares containers and networks with what they should be, and repairs them |
-//! | `resync` | describes containers again for `docker-check`, without waiting for locked ones |
-//! | `unplugged` | containers that dockerd has taken off their networks |
+//! | `lost_endpoints` | containers that dockerd has taken off their networks |
 //! | `user_chain` | firewall rules in DOCKER-USER that miss our ports |
 //! | `old_overlays` | networks of services that stay on Docker's own driver |
 //!
@@ -57,29 +48,23 @@
 mod adoption;
 mod allowed_calls;
 pub mod api;
-mod backend_health;
 mod bridge;
 mod call_filter;
-mod container_labels;
-mod container_records;
 mod containers;
 pub(crate) mod context;
 mod context_socket;
-mod creations;
 mod end_state;
-mod events;
-mod first_names;
 pub(crate) mod helper;
 mod host_ports;
 mod ids;
 mod inspect;
 pub mod install;
 mod ipam;
-mod labelled;
-mod list_schedule;
+mod join_candidates;
+mod label_report;
+mod lost_endpoints;
 mod messages;
 mod network_list;
-mod network_order;
 mod network_settings;
 mod old_overlays;
 mod options;
@@ -92,29 +77,21 @@ pub mod proxy;
 mod readers;
 pub mod relay;
 mod replies;
-mod reported;
-mod resync;
 mod revive;
-mod running_list;
 mod sockets;
 mod standalone;
 mod state;
-mod summaries;
 mod summary;
 mod swarm;
 mod swarm_role;
 #[cfg(test)]
 mod testing;
-mod unplugged;
-mod unreadable;
 pub(crate) mod user_chain;
 
 use std::path::Path;
 use std::sync::Arc;
 
-use tokio::sync::watch;
-
-use self::running_list::RunningList;
+use self::containers::tracker::TrackerInput;
 use self::state::DockerDriver;
 #[cfg(test)]
 pub(super) use self::swarm::tests::cluster as swarm_testing;
@@ -124,33 +101,30 @@ use crate::host::Error;
 /// The plug-in, which starts in two steps. Call its methods inside the tokio runtime.
 pub(super) struct DockerPlugin {
     driver: Arc<DockerDriver>,
-    is_restored: watch::Sender<bool>,
 }
 
 impl DockerPlugin {
     /// Begins to read the containers' names from the dockerd at `socket`, and changes nothing yet.
     pub(super) fn prepare(control: Arc<Control>, socket: &Path) -> Result<DockerPlugin, Error> {
         let driver = Arc::new(DockerDriver::new(control, socket)?);
-        let is_restored = watch::Sender::new(false);
-        tokio::spawn(containers::run(driver.clone(), is_restored.subscribe()));
-        Ok(DockerPlugin { driver, is_restored })
+        tokio::spawn(containers::follow::run(driver.clone()));
+        Ok(DockerPlugin { driver })
     }
 
     /// Binds the plug-in's sockets, and spawns the other background tasks. Call this after the restore.
     pub(super) fn start(&self) {
         sockets::serve(&self.driver);
         _ = self.driver.control.docker_namesake_lookup.set(network_list::look_up_namesake);
-        self.is_restored.send_replace(true);
+        self.driver.tell(TrackerInput::Restored);
         start_jobs(self.driver.clone());
     }
 }
 
 fn start_jobs(docker: Arc<DockerDriver>) {
-    tokio::spawn(creations::run(docker.clone()));
+    tokio::spawn(join_candidates::follow_parked_rules(docker.clone()));
     tokio::spawn(standalone::run(docker.clone()));
-    let running = RunningList::default();
-    tokio::spawn(problems::run(docker.clone(), running.clone()));
-    tokio::spawn(host_ports::run(docker.clone(), running));
+    tokio::spawn(problems::run(docker.clone()));
+    tokio::spawn(host_ports::run(docker.clone()));
     tokio::spawn(revive::run(docker.clone()));
     tokio::spawn(readers::run(docker.clone()));
     tokio::spawn(swarm::run(docker));

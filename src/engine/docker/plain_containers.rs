@@ -1,39 +1,26 @@
 //! Keeps one container's label from taking Docker's bridge from its neighbours.
 //!
 //! A *plain* container has no settings and no service among its labels, no stored rules, and no rules from its other
-//! networks. Join names no container, so by default [`super::labelled`] treats each as if it were the one with the
+//! networks. Join names no container, so by default [`super::join_candidates`] treats each as if it were the one with the
 //! label. But since Docker 28, the container's process is in its namespace before Join, and its cgroup has the id. A
 //! container that is known to be plain is the exception. In any doubt the default applies.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::NeighbourEffect;
 use vxmesh_controlplane::tables::{Id, NetworkRecord};
 
-use super::container_records::ContainerKind;
+use super::containers::list::ContainerSelection;
+use super::containers::tracker::{ContainerKind, NetworkMix, TrackerInput};
 use super::ids::{ContainerId, DockerNetworkId};
-use super::inspect::{ContainerInspect, RESTART_PROMISE, SERVICE_ID_LABEL};
-use super::labelled::{has_settings, lists_network};
+use super::inspect::{ContainerInspect, RESTART_PROMISE, lists_network};
 use super::network_list::is_provisional;
 use super::state::DockerDriver;
-use crate::engine::settings::SettingSource;
 use crate::host::Error;
 use crate::host::sandbox::container_id;
 use crate::host::thread_pools::blocking;
-
-/// A task of Swarm joins its service without a label of vxmesh.
-fn are_plain(labels: &BTreeMap<String, String>) -> bool {
-    !has_settings(labels) && !labels.contains_key(SERVICE_ID_LABEL)
-}
-
-/// Whether a container has neither settings nor a service, among its labels or as a `driver-opt` of any network.
-fn has_plain_settings(container: &ContainerInspect) -> bool {
-    let mut options = container.network_settings.networks.values().flat_map(|joined| joined.driver_opts.keys());
-    are_plain(&container.config.labels) && options.all(|key| SettingSource::Option.setting(key).is_none())
-}
 
 impl DockerDriver {
     /// Whether the container with this namespace, which is joining the network `joining`, is known to be plain. Blocks.
@@ -51,12 +38,12 @@ impl DockerDriver {
             return false;
         }
 
-        // A dockerd that is starting answers only after it has started its containers.
-        let can_ask = self.known().containers.are_listed();
-        let listed = if can_ask { self.labels_and_networks(id) } else { None };
-        let inspected = self.known().containers.get(id).and_then(|record| record.kind.plain_networks().cloned());
-        let networks = match (listed, &inspected) {
-            (Some((labels, networks)), _) if are_plain(&labels) => networks,
+        let inspected = match self.containers().record(id).map(|record| &record.stored.kind) {
+            Some(ContainerKind::Plain { networks }) => Some(networks.clone()),
+            _ => None,
+        };
+        let networks = match (self.listed_container(id), &inspected) {
+            (Some(listed), _) if listed.has_plain_labels() => listed.next_networks(),
             (None, Some(inspected)) => inspected.clone(),
             _ => return false,
         };
@@ -71,30 +58,32 @@ impl DockerDriver {
         networks.len() == 1 || !self.control.all_networks().iter().filter(|it| it.id != *joining).any(may_bring_rules)
     }
 
+    /// What dockerd lists of a container. `None` also while it is starting, and cannot be asked. Blocks.
+    fn listed_container(&self, id: &ContainerId) -> Option<ContainerInspect> {
+        let can_ask = self.containers().is_connected();
+        can_ask.then(|| self.list_for_join(ContainerSelection::Ids(vec![id.clone()])))?.ok()?.pop()
+    }
+
     /// Refuses the start of a container that was taken for plain, and has rules at a later Join. The bridge cannot be
     /// taken back.
     ///
     /// No event tells when a stopped container is connected or disconnected, so what is stored of it can be outdated.
     /// Its next start is right. After a boot, [`super::revive`] makes that start. Blocks.
-    pub(super) fn refuse_if_taken_for_plain(
-        self: &Arc<DockerDriver>,
-        sandbox: &Path,
-        network: &NetworkRecord,
-    ) -> Result<(), Error> {
+    pub(super) fn refuse_if_taken_for_plain(&self, sandbox: &Path, network: &NetworkRecord) -> Result<(), Error> {
         if !self.control.has_just_kept_bridge(sandbox) {
             return Ok(());
         }
 
         if let Some(id) = container_id::find(sandbox).map(ContainerId::new) {
             // A running container that gets rules keeps the bridge until its restart, and `status` says so.
-            if self.is_listed_as_running(&id) {
+            if self.listed_container(&id).is_some_and(|listed| listed.runs()) {
                 return Ok(());
             }
-            self.set_plain_networks(&id, None);
+            self.tell(TrackerInput::NotPlain(id));
         }
 
         // A user who sees the error decides, and may not want another start.
-        let is_boot = !self.known().containers.are_listed();
+        let is_boot = !self.containers().is_connected();
         let next_step = if is_boot { RESTART_PROMISE } else { "start it again" };
         Err(Error::invalid(format!(
             "the container has new rules on network {}, so it must start without Docker's bridge: {next_step}",
@@ -113,22 +102,15 @@ impl DockerDriver {
             || docker_ids.any(|(docker_id, _)| may_have_any_name || lists_network(networks, docker_id, name))
     }
 
-    /// Stores whether a container on our networks is plain by its labels and options, for its next Join.
-    pub(super) fn remember_if_plain(self: &Arc<DockerDriver>, container: &ContainerInspect) {
+    /// Whose networks a container is on. One that has never run has only their names, and not their ids.
+    pub(super) fn network_mix(&self, container: &ContainerInspect) -> NetworkMix {
         let networks: BTreeSet<String> = container.network_settings.networks.keys().cloned().into_set();
-        let is_on_ours = || self.control.all_networks().iter().any(|network| self.may_be_among(network, &networks));
-
-        let is_plain = has_plain_settings(container) && is_on_ours();
-        self.set_plain_networks(&container.id, is_plain.then_some(networks));
-    }
-
-    /// Stores that a container is plain on these `networks`, or with `None` that it is not known to be.
-    fn set_plain_networks(self: &Arc<DockerDriver>, id: &ContainerId, networks: Option<BTreeSet<String>>) {
-        if let Some(record) = self.known().containers.get_mut(id)
-            && record.kind.plain_networks() != networks.as_ref()
-        {
-            record.kind = networks.map_or(ContainerKind::Unknown, |networks| ContainerKind::Plain { networks });
-            self.store_labelled_later();
+        if !self.control.all_networks().iter().any(|network| self.may_be_among(network, &networks)) {
+            NetworkMix::NoneOfOurs
+        } else if container.networks().all(|id| self.find_network(id).is_some()) {
+            NetworkMix::OnlyOurs
+        } else {
+            NetworkMix::SomeOfOurs
         }
     }
 
@@ -141,7 +123,7 @@ impl DockerDriver {
         endpoint: Id,
     ) {
         let Some(network) = self.control.network_with_suspected_loss(&endpoint) else { return };
-        if !has_plain_settings(container) || self.control.container_has_rules(&container.id) {
+        if !container.has_plain_settings() || self.control.container_has_rules(&container.id) {
             return;
         }
 

@@ -64,7 +64,7 @@ impl DockerDriver {
     ///
     /// `scope` says whether the call came to the driver for Swarm's networks, or to that for a standalone dockerd's
     /// (`Host`), whose networks are called plain.
-    fn answer(self: &Arc<DockerDriver>, scope: DriverScope, path: &str, body: &[u8]) -> Result<Value, Error> {
+    fn answer(&self, scope: DriverScope, path: &str, body: &[u8]) -> Result<Value, Error> {
         // The calls that dockerd makes at its start concern no network, and have fixed replies.
         if let Some(reply) = replies::constant(scope, path) {
             return Ok(reply);
@@ -190,11 +190,7 @@ impl DockerDriver {
     }
 
     /// Join: creates an endpoint's interface, and tells dockerd its name, gateways and routes.
-    fn join(
-        self: &Arc<DockerDriver>,
-        scope: DriverScope,
-        endpoint: &messages::DriverEndpointRequest,
-    ) -> Result<Value, Error> {
+    fn join(&self, scope: DriverScope, endpoint: &messages::DriverEndpointRequest) -> Result<Value, Error> {
         let plug = self.joining_endpoint(scope, endpoint)?;
         let plugged = self.control.plug_in(&plug)?;
         let may_create_bridge =
@@ -224,7 +220,7 @@ impl DockerDriver {
     /// Builds the endpoint to attach when dockerd calls Join for a container. Its addresses and settings come from the
     /// earlier CreateEndpoint call, whose record this uses up.
     fn joining_endpoint(
-        self: &Arc<DockerDriver>,
+        &self,
         scope: DriverScope,
         endpoint: &messages::DriverEndpointRequest,
     ) -> Result<EngineEndpoint, Error> {
@@ -263,7 +259,7 @@ impl DockerDriver {
     /// Finds out what Join can know about its container. Asking dockerd takes time, so a fact that cannot change the
     /// outcome is not looked up. Blocks.
     fn join_facts(
-        self: &Arc<DockerDriver>,
+        &self,
         scope: DriverScope,
         docker_id: &DockerNetworkId,
         network: &NetworkRecord,
@@ -285,8 +281,7 @@ impl DockerDriver {
         // Also without the bridge, the neighbours decide whether the container waits for its labels.
         let docker_offers_bridge = !facts.is_swarm_network && !facts.host_lacks_docker0;
         facts.some_candidate_has_settings = self.control.awaits_description(&network.id)
-            || self.expects_labels(docker_id, &network.name)
-            || self.expects_parked_rules(docker_id, &network.name, docker_offers_bridge);
+            || self.expects_restricted_container(docker_id, &network.name, docker_offers_bridge);
         if facts.container_has_settings || facts.network_has_rules || facts.is_swarm_network {
             return Ok(facts);
         }

@@ -1,22 +1,23 @@
 //! Problems between dockerd and this daemon, for `vxmesh status` and the log.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::Deserialize;
-use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::{AddressAllocator, Id, listed};
+use vxmesh_controlplane::tables::{AddressAllocator, listed};
 
 use super::api::DockerApiError;
+use super::containers::tracker::{NetworkMix, TrackerInput};
 use super::end_state::EndStateCheck;
-use super::ids::{ContainerId, SWARM_DRIVER};
-use super::running_list::{RunningContainer, RunningList};
+use super::ids::SWARM_DRIVER;
+use super::inspect::ContainerInspect;
+use super::lost_endpoints::lost_endpoint_problems;
 use super::state::DockerDriver;
-use super::unplugged::lost_endpoint_problems;
 use super::{context_socket, old_overlays, sockets, user_chain};
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::monitor::supervisor::Job;
+use crate::engine::confirmation::ProblemConfirmation;
 use crate::engine::declared::LabelComparison;
 use crate::host::Error;
 use crate::host::thread_pools::blocking;
@@ -63,49 +64,72 @@ impl SwarmNode {
     }
 }
 
+/// What `docker-check` keeps from one round to the next.
+#[derive(Default)]
+struct DockerCheck {
+    undescribed: ProblemConfirmation,
+    labels: LabelComparison,
+    end_state: EndStateCheck,
+}
+
 /// Polls until the runtime shuts down.
-pub(super) async fn run(docker: Arc<DockerDriver>, running: RunningList) {
+pub(super) async fn run(docker: Arc<DockerDriver>) {
     let mut job = docker.control.supervisor.runner(CHECK_JOB);
-    let mut paused = BTreeMap::new();
-    let mut comparison = LabelComparison::default();
-    let mut end_state = EndStateCheck::default();
+    let mut check = DockerCheck::default();
     loop {
         job.pause().await;
-        job.run(check(&docker, &running, &mut paused, &mut comparison, &mut end_state)).await;
+        job.run(check.round(&docker)).await;
     }
 }
 
-/// One round of `docker-check`: replaces all of Docker's problems in `status` with those that it finds now.
-async fn check(
-    docker: &Arc<DockerDriver>,
-    running: &RunningList,
-    paused: &mut BTreeMap<Id, String>,
-    comparison: &mut LabelComparison,
-    end_state: &mut EndStateCheck,
-) -> Result<(), Error> {
-    let asked = docker.problems().await;
-    let is_away = matches!(asked, Err(DockerApiError::Away(..)));
-    let mut problems = asked.unwrap_or_else(|e| Vec::from_iter(unanswered(&e)));
-    problems.extend(docker.retry_labels(paused).await);
+impl DockerCheck {
+    /// Replaces all of Docker's problems in `status` with those that it finds now.
+    async fn round(&mut self, docker: &Arc<DockerDriver>) -> Result<(), Error> {
+        let asked = docker.problems().await;
+        let is_away = matches!(asked, Err(DockerApiError::Away(..)));
+        let mut problems = asked.unwrap_or_else(|e| Vec::from_iter(unanswered(&e)));
+        let list_failure = docker.containers().list_failure().filter(|_| !is_away).cloned();
+        problems.extend(list_failure.as_ref().and_then(unanswered));
 
-    // A second request to a silent dockerd would only delay the problem that names it.
-    let listed = if is_away { Ok(Arc::default()) } else { running.get(docker).await };
-    let current = listed.as_deref().ok().filter(|_| !is_away);
-    let differences = end_state.run(docker, current, docker.control.has_other_hosts()).await;
-    problems.extend(differences.problems);
-    docker.control.set_docker_notes(differences.notes);
-    match listed {
-        Ok(listed) => problems.extend(docker.container_problems(&listed, comparison).await),
-        Err(e) => problems.extend(unanswered(&e)),
+        let running = docker.containers().running().filter(|_| !is_away);
+        let differences = self.end_state.run(docker, running.as_deref(), docker.control.has_other_hosts()).await;
+        problems.extend(differences.problems);
+        docker.control.set_docker_notes(differences.notes);
+        problems.extend(self.container_problems(docker, &running.unwrap_or_default()).await);
+
+        problems.extend(docker.recorded_problems());
+        let driver = docker.clone();
+        let checked = blocking(move || driver.host_problems()).await.map(|found| problems.extend(found));
+        // After `host_problems`, which forgets the stopped containers that had mounted the socket.
+        problems.extend(sockets::problems(docker));
+        docker.control.report_problems(ProblemSource::Docker, problems);
+
+        match list_failure {
+            // No other problem tells of this, and no lost event is noticed meanwhile.
+            Some(unread @ DockerApiError::Unread(..)) => Err(Error::Failed(unread.to_string())),
+            _ => checked,
+        }
     }
 
-    problems.extend(docker.recorded_problems());
-    let driver = docker.clone();
-    let checked = blocking(move || driver.host_problems()).await.map(|found| problems.extend(found));
-    // After `host_problems`, which forgets the stopped containers that had mounted the socket.
-    problems.extend(sockets::problems(docker));
-    docker.control.report_problems(ProblemSource::Docker, problems);
-    checked
+    /// Finds the `running` containers that have lost an endpoint, are not described, or whose labels are not in force.
+    /// The cause may be a lost event, so a finding also asks for a new list.
+    async fn container_problems(
+        &mut self,
+        docker: &DockerDriver,
+        running: &[Arc<ContainerInspect>],
+    ) -> Vec<ActiveProblem> {
+        // `status` shows a lost endpoint only after several rounds.
+        let mut problems = lost_endpoint_problems(running, |network| docker.find_network(network).is_some());
+        let has_lost_endpoints = !problems.is_empty();
+
+        problems.extend(self.undescribed.confirm(docker.undescribed_containers()));
+        problems.extend(self.labels.compare(&docker.control, &docker.reported_containers(running).await));
+
+        if has_lost_endpoints || self.undescribed.has_unconfirmed() || self.labels.has_unconfirmed() {
+            docker.tell(TrackerInput::ListDoubted);
+        }
+        problems
+    }
 }
 
 /// The problem to report for a failed request to dockerd.
@@ -146,65 +170,34 @@ impl DockerDriver {
         Ok(problems)
     }
 
-    /// Finds the `listed` running containers that have lost an endpoint, or whose labels are not in force. The list may
-    /// be a minute old, so each finding makes the next round fetch a new one, and only that confirms it.
-    async fn container_problems(
-        &self,
-        listed: &[RunningContainer],
-        comparison: &mut LabelComparison,
-    ) -> Vec<ActiveProblem> {
-        // `status` shows a lost endpoint only after several rounds, so polling is enough to confirm it.
-        let mut problems = lost_endpoint_problems(listed, |network| self.find_network(network).is_some());
-        if !problems.is_empty() {
-            self.known().list_schedule.keep_polling(Instant::now());
-        }
+    /// The containers on our networks that dockerd fails to describe, and the endpoints that still wait for that.
+    fn undescribed_containers(&self) -> Vec<ActiveProblem> {
+        let mut paused = self.control.paused_endpoints();
+        // A container that is still starting misses no network, however long a volume takes to mount.
+        paused.retain(|endpoint, _| !self.control.lacks_namespace(endpoint));
 
-        // The next comparison confirms a difference however soon it comes, so it must not get this list again.
-        problems.extend(comparison.compare(&self.control, &self.reported_containers(listed).await));
-        if comparison.has_unconfirmed() {
-            self.known().list_schedule.outdate_lists(Instant::now());
-        }
-        problems
-    }
-
-    /// Applies labels again that have failed, or have not come since the last call, which has left `paused`. Returns
-    /// the problems that remain.
-    async fn retry_labels(self: &Arc<DockerDriver>, paused: &mut BTreeMap<Id, String>) -> Vec<ActiveProblem> {
-        let mut containers = self.containers_with_label_problems().into_iter().into_set();
-        // The inspection after a task's only event of health may have failed.
-        containers.extend(self.control.unready_tasks().into_iter().map(ContainerId::new));
-        self.sync_unless_locked(containers.into_iter().collect()).await;
-
-        if self.undescribed_endpoints().keys().any(|id| paused.contains_key(id)) {
-            match self.running_containers().await {
-                Ok(running) => _ = self.sync_unless_locked(running.into_iter().map(|it| it.id).collect()).await,
-                Err(e) => tracing::debug!("{e}"),
+        let mut unreadable = Vec::new();
+        for (_, record) in self.containers().records() {
+            // These are paused for a reason that is reported already.
+            paused.retain(|endpoint, _| !record.label_problems.contains_key(endpoint));
+            if let Some(error) = record.inspection_error().filter(|_| record.runs()) {
+                unreadable.extend(record.description.clone().map(|container| (container, error.clone())));
             }
         }
+        unreadable.retain(|(container, _)| self.network_mix(container) != NetworkMix::NoneOfOurs);
 
-        let before = std::mem::replace(paused, self.undescribed_endpoints());
-        // A container that is still starting misses no network, however long a volume takes to mount.
-        let late = paused.iter().filter(|(id, _)| before.contains_key(id) && !self.control.lacks_namespace(id));
-        late.map(|(_, name)| codes::labels_awaited(name)).collect()
-    }
-
-    /// The names of the endpoints that are paused, although no problem with their labels is known.
-    fn undescribed_endpoints(&self) -> BTreeMap<Id, String> {
-        let mut paused = self.control.paused_endpoints();
-        for endpoint in self.known().containers.records().flat_map(|record| record.label_problems.keys()) {
-            paused.remove(endpoint);
-        }
-        paused
+        let unreadable =
+            unreadable.iter().map(|(container, error)| codes::container_unreadable(container.name(), error));
+        paused.values().map(codes::labels_awaited).chain(unreadable).collect()
     }
 
     /// The problems that the other tasks have met.
     fn recorded_problems(&self) -> Vec<ActiveProblem> {
-        let known = self.known();
-        let of_swarm = known.swarm_problems.iter();
-        let of_labels = known.containers.records().flat_map(|record| record.label_problems.values());
-        let of_restarts = known.containers.records().filter_map(|record| record.restart_problem.as_ref());
-        let of_inspections = known.containers.records().filter_map(|record| record.inspection.problem());
-        of_swarm.chain(of_labels).chain(of_restarts).chain(of_inspections).cloned().collect()
+        let mut problems = self.known().swarm_problems.clone();
+        for (_, record) in self.containers().records() {
+            problems.extend(record.label_problems.values().chain(&record.restart_problem).cloned());
+        }
+        problems
     }
 
     /// Problems that dockerd's API does not show. Blocks.
@@ -241,10 +234,14 @@ fn non_members(swarm: Vec<SwarmNode>, members: &BTreeSet<String>) -> Vec<String>
 #[cfg(test)]
 mod tests {
     use axum::Router;
+    use axum::http::{StatusCode, Uri};
+    use serde_json::json;
+    use vxmesh_controlplane::tables::Id;
 
     use super::*;
     use crate::daemon::tests::add_engine_endpoint;
-    use crate::engine::docker::testing::{add_network, driver_with_dockerd};
+    use crate::engine::docker::containers::tracker::TrackerAction;
+    use crate::engine::docker::testing::{add_network, driver_with_dockerd, tell_containers};
 
     #[tokio::test]
     async fn waiting_for_labels_is_no_problem_while_the_container_still_starts() {
@@ -261,9 +258,57 @@ mod tests {
         });
         added.await.unwrap();
 
-        let mut paused = BTreeMap::new();
-        assert_eq!(docker.retry_labels(&mut paused).await, []);
-        assert_eq!(docker.retry_labels(&mut paused).await, [codes::labels_awaited(running.short())]);
+        let mut check = DockerCheck::default();
+        assert_eq!(check.container_problems(&docker, &[]).await, []);
+        assert_eq!(check.container_problems(&docker, &[]).await, [codes::labels_awaited(running.short())]);
+    }
+
+    #[tokio::test]
+    async fn only_a_container_on_our_networks_that_stays_unreadable_is_a_problem() {
+        let dockerd = Router::new().fallback(async |uri: Uri| {
+            let fixed = json!({
+                "Id": "fixed", "Name": "/fixed", "State": { "Running": true }, "Config": {}, "NetworkSettings": {},
+            });
+            match uri.path() {
+                path if path.ends_with("/fixed/json") => (StatusCode::OK, fixed.to_string()),
+                path if path.ends_with("/removed/json") => (StatusCode::NOT_FOUND, String::new()),
+                path if path.ends_with("/locked/json") => std::future::pending().await,
+                path if path.ends_with("/json") => (StatusCode::INTERNAL_SERVER_ERROR, "layer is missing".to_owned()),
+                _ => (StatusCode::OK, String::new()),
+            }
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let docker = driver_with_dockerd(dir.path(), dockerd);
+        add_network(&docker, "ours");
+
+        let containers = [
+            ("broken", "running", "ours"),
+            ("bridged", "running", "bridge"),
+            ("removed", "running", "ours"),
+            ("fixed", "running", "ours"),
+            ("locked", "running", "ours"),
+            ("exited", "exited", "ours"),
+        ];
+        let listed = containers.map(|(id, state, network)| {
+            let networks = json!({ "Networks": { network: { "NetworkID": network, "EndpointID": id } } });
+            json!({ "Id": id, "Names": [format!("/{id}")], "State": state, "NetworkSettings": networks })
+        });
+        tell_containers(&docker, listed);
+        for action in docker.take_actions() {
+            match action {
+                TrackerAction::Inspect(id, asked) if &*id == "locked" => {
+                    let timeout = DockerApiError::Away("/run/docker.sock".into(), "no answer".into());
+                    docker.tell(TrackerInput::Inspected(id, asked, Err(timeout)));
+                }
+                TrackerAction::Inspect(..) => docker.clone().perform(action).await,
+                _ => {}
+            }
+        }
+
+        let mut check = DockerCheck::default();
+        assert_eq!(check.container_problems(&docker, &[]).await, []);
+        let expected = codes::container_unreadable("broken", "Docker says: layer is missing");
+        assert_eq!(check.container_problems(&docker, &[]).await, [expected]);
     }
 
     #[test]

@@ -8,35 +8,25 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use hyper::Method;
 use hyper::body::Bytes;
-use serde::Deserialize;
 use vxmesh_controlplane::compact::OrderBy;
 
 use super::api::DockerApiError;
+use super::containers::tracker::{ContainerRecord, TrackerInput};
 use super::ids::ContainerId;
-use super::inspect::SERVICE_ID_LABEL;
 use super::state::DockerDriver;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::monitor::supervisor::{Backoff, Job};
-use crate::engine::containers::nullable;
 
 const REVIVAL_JOB: Job =
     Job::of_docker("docker-revive", Duration::from_secs(5), "containers that dockerd failed to restart remain stopped");
-/// All stopped containers: `{"status":["exited"]}`.
-const EXITED_CONTAINERS_PATH: &str = "/containers/json?all=true&filters=%7B%22status%22%3A%5B%22exited%22%5D%7D";
 /// As that of Docker's own restart policies.
 const REVIVAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// How often a container is inspected that is meant to be stopped. A host can have thousands.
 const STOPPED_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// For a container that has exited only for a moment.
+const RESTARTING_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// They run at once, because an attachment to a Swarm network takes 20 seconds to fail.
 const MAX_REVIVALS_PER_ROUND: usize = 32;
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ExitedContainer {
-    id: ContainerId,
-    #[serde(default, deserialize_with = "nullable")]
-    labels: BTreeMap<String, String>,
-}
 
 /// When an exited container is looked at next.
 #[derive(Clone, Copy)]
@@ -48,8 +38,6 @@ struct NextCheck {
 #[derive(Default)]
 struct RevivalSchedule {
     containers: BTreeMap<ContainerId, NextCheck>,
-    /// When dockerd was asked for them.
-    listed_at: Option<Instant>,
 }
 
 /// Runs until the runtime shuts down.
@@ -77,18 +65,11 @@ impl RevivalSchedule {
     /// Looks at the exited containers that are due, the longest waiting first, and starts those that dockerd has
     /// failed to restart.
     async fn revive_due(&mut self, docker: &DockerDriver, now: Instant) -> Result<(), DockerApiError> {
-        // A failed start changes a container's state without an event, so each round needs a new list meanwhile.
-        let has_restart_problem = !docker.containers_with_restart_problem().is_empty();
-        if has_restart_problem || !self.listed_at.is_some_and(|at| docker.is_list_current(at)) {
-            let asked_at = Instant::now();
-            self.set_containers(docker.api.get(EXITED_CONTAINERS_PATH).await?, now);
-            self.listed_at = Some(asked_at);
-        }
-
-        // One that is no longer among the exited ones runs again, or was removed.
-        for id in docker.containers_with_restart_problem().iter().filter(|id| !self.containers.contains_key(id)) {
-            docker.set_restart_problem(id, None);
-        }
+        let exited = {
+            let containers = docker.containers();
+            if containers.has_all_containers() { containers.ids_where(may_need_revival) } else { Vec::new() }
+        };
+        self.set_containers(exited, now);
 
         let mut due: Vec<_> = self.containers.iter_mut().filter(|(_, check)| check.due_at <= now).collect();
         due.order_by_key(|(_, check)| check.due_at);
@@ -97,6 +78,7 @@ impl RevivalSchedule {
             // A failed inspection leaves the container due and fails the round. `status` reports repeated failures.
             let delay = match docker.start_if_given_up(id).await? {
                 Revival::Tried => check.backoff.fail(),
+                Revival::Restarting => RESTARTING_RECHECK_INTERVAL,
                 Revival::NotNeeded => STOPPED_RECHECK_INTERVAL,
             };
             check.due_at = now + delay;
@@ -106,20 +88,24 @@ impl RevivalSchedule {
     }
 
     /// Replaces the list of containers. Known ones keep their times, and new ones are due at once.
-    fn set_containers(&mut self, exited: Vec<ExitedContainer>, now: Instant) {
+    fn set_containers(&mut self, exited: Vec<ContainerId>, now: Instant) {
         let before = std::mem::take(&mut self.containers);
-        for ExitedContainer { id, labels } in exited {
-            // Swarm replaces its tasks itself.
-            if !labels.contains_key(SERVICE_ID_LABEL) {
-                let check = before.get(&id).copied().unwrap_or(NextCheck { due_at: now, backoff: REVIVAL_BACKOFF });
-                self.containers.insert(id, check);
-            }
+        for id in exited {
+            let check = before.get(&id).copied().unwrap_or(NextCheck { due_at: now, backoff: REVIVAL_BACKOFF });
+            self.containers.insert(id, check);
         }
     }
 }
 
+/// Swarm replaces its tasks itself.
+fn may_need_revival(record: &ContainerRecord) -> bool {
+    record.description.as_ref().is_some_and(|it| it.state.status == "exited" && it.service().is_none())
+}
+
 enum Revival {
     NotNeeded,
+    /// dockerd is restarting it, or has done so.
+    Restarting,
     /// Whether or not the start has succeeded.
     Tried,
 }
@@ -128,7 +114,7 @@ impl DockerDriver {
     /// Tries to start a container on one of our networks that dockerd has failed to restart. Until a start succeeds,
     /// `status` shows the last error. Each error is worth another try, since Docker has no codes to tell them apart.
     async fn start_if_given_up(&self, id: &ContainerId) -> Result<Revival, DockerApiError> {
-        let container = match self.container(id).await {
+        let container = match self.inspect(id).await {
             Err(DockerApiError::Refused(404, _)) => return Ok(Revival::NotNeeded),
             inspected => inspected?,
         };
@@ -136,10 +122,10 @@ impl DockerDriver {
         let failure = if is_ours { container.restart_failure() } else { None };
         let Some(why) = failure else {
             self.set_restart_problem(id, None);
-            return Ok(Revival::NotNeeded);
+            return Ok(if container.state.running { Revival::Restarting } else { Revival::NotNeeded });
         };
 
-        let name = container.name.trim_start_matches('/');
+        let name = container.name();
         self.set_restart_problem(id, Some(codes::container_stopped(name, why)));
         match self.api.ask(Method::POST, &format!("/containers/{id}/start"), "", Bytes::new()).await {
             Ok(_) => {
@@ -151,12 +137,8 @@ impl DockerDriver {
         Ok(Revival::Tried)
     }
 
-    fn containers_with_restart_problem(&self) -> Vec<ContainerId> {
-        self.known().containers.ids_where(|record| record.restart_problem.is_some())
-    }
-
     fn set_restart_problem(&self, id: &ContainerId, problem: Option<ActiveProblem>) {
-        self.update_record(id, |record| record.restart_problem = problem);
+        self.tell(TrackerInput::RestartFailed(id.clone(), problem));
     }
 }
 
@@ -171,6 +153,7 @@ mod tests {
     use super::*;
     use crate::engine::docker::ids::DockerNetworkId;
     use crate::engine::docker::state::provide_network;
+    use crate::engine::docker::testing::tell_containers;
     use vxmesh_controlplane::tables::NewNetwork;
 
     /// Has the containers `proxy`, which it has given up, and `job`. It fails the first request of each kind.
@@ -188,7 +171,6 @@ mod tests {
                 })
             };
             let answer = match path.as_str() {
-                "json" => json!([{"Id": "proxy"}, {"Id": "job"}]),
                 "job/json" => inspected(""),
                 "proxy/json" | "proxy/start" if is_first => return (StatusCode::INTERNAL_SERVER_ERROR, "busy".into()),
                 _ => inspected("context deadline exceeded"),
@@ -212,10 +194,11 @@ mod tests {
         let dockerd = flaky_dockerd(Arc::clone(&asked));
         tokio::spawn(crate::host::http::unix::serve(listener, dockerd, 1024, std::future::pending()));
         let (docker, mut schedule) = (DockerDriver::new(control, &socket).unwrap(), RevivalSchedule::default());
+        tell_containers(&docker, ["proxy", "job"].map(|id| json!({ "Id": id, "State": "exited" })));
         let mut now = Instant::now();
         for (is_ok, problems) in [(false, 0), (true, 1), (true, 0)] {
             assert_eq!(schedule.revive_due(&docker, now).await.is_ok(), is_ok);
-            assert_eq!(docker.containers_with_restart_problem().len(), problems);
+            assert_eq!(docker.containers().ids_where(|record| record.restart_problem.is_some()).len(), problems);
             now = schedule.next().unwrap();
         }
         let count = |path: &str| asked.lock().unwrap().iter().filter(|asked| *asked == path).count();

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::Deref;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -10,10 +11,10 @@ use tokio::sync::Notify;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{Id, NetworkRecord, NewNetwork};
 
-use super::api::DockerApi;
-use super::container_records::{ContainerRecord, DockerContainers};
+use super::api::{DockerApi, DockerApiError};
+use super::containers::tracker::{ContainerTracker, TrackerAction, TrackerInput};
 use super::ids::{ContainerId, DockerNetworkId};
-use super::list_schedule::ListSchedule;
+use super::inspect::ContainerInspect;
 use super::messages::DriverEndpointInterface;
 use super::network_settings::NetworkSettings;
 use super::pending_pools::PendingPools;
@@ -29,6 +30,12 @@ pub(super) struct DockerDriver {
     pub(super) control: Arc<Control>,
     pub(super) api: DockerApi,
     known: Mutex<DockerDriverState>,
+    /// Only [`DockerDriver::tell`] changes it.
+    tracker: Mutex<ContainerTracker>,
+    /// The tracker's actions that have not begun.
+    actions: Mutex<Vec<TrackerAction>>,
+    /// Wakes the task that starts them.
+    pub(super) tracker_stepped: Notify,
     pub(super) pending_pools: PendingPools,
     /// Wakes the task that asks Swarm about networks and services.
     pub(super) swarm_changed: Notify,
@@ -40,8 +47,6 @@ pub(super) struct DockerDriver {
     pub(super) reconnected: Notify,
     /// Wakes the task that serves readers of Docker's API, here and on other hosts.
     pub(super) summaries_changed: Notify,
-    /// Held while [`DockerDriverState::containers`] are stored, so that an older state cannot overtake a newer one.
-    pub(super) storing_labelled: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -79,10 +84,6 @@ pub(super) struct DockerDriverState {
     /// The names of containers that mount the proxy's socket, by their process ids.
     pub(super) socket_mounters: BTreeMap<u32, String>,
     pub(super) undone_chmod: Option<UndoneChmod>,
-    pub(super) containers: DockerContainers,
-    pub(super) list_schedule: ListSchedule,
-    /// The endpoints whose containers have got a stop signal, and may still be shutting down.
-    pub(super) stopping: BTreeSet<Id>,
     /// Why sockets are missing.
     pub(super) socket_problems: BTreeMap<DockerSocketRole, ActiveProblem>,
 }
@@ -146,16 +147,17 @@ impl DockerDriver {
             known: Mutex::new(DockerDriverState {
                 networks,
                 network_settings: control.engine_network_settings()?,
-                containers: DockerContainers::restore(control.stored_labels()?),
                 ..DockerDriverState::default()
             }),
+            tracker: Mutex::new(ContainerTracker::new(control.stored_labels()?)),
+            actions: Mutex::default(),
+            tracker_stepped: Notify::new(),
             pending_pools: PendingPools::default(),
             swarm_changed: Notify::new(),
             networks_changed: Notify::new(),
             host_ports_changed: Notify::new(),
             reconnected: Notify::new(),
             summaries_changed: Notify::new(),
-            storing_labelled: tokio::sync::Mutex::default(),
             control,
         })
     }
@@ -164,19 +166,27 @@ impl DockerDriver {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a list of containers from `asked_at` may still be used. Never while events could be missed.
-    pub(super) fn is_list_current(&self, asked_at: Instant) -> bool {
-        let known = self.known();
-        known.containers.are_listed() && known.list_schedule.is_current(asked_at, Instant::now())
+    /// What is known of Docker's containers, for reading.
+    pub(super) fn containers(&self) -> impl Deref<Target = ContainerTracker> {
+        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes a container's record, unless the container has been removed meanwhile.
-    pub(super) fn update_record<T>(
-        &self,
-        id: &ContainerId,
-        change: impl FnOnce(&mut ContainerRecord) -> T,
-    ) -> Option<T> {
-        self.known().containers.get_mut(id).map(change)
+    /// Gives the tracker an input, which has taken effect when this returns. Never waits for the resulting actions.
+    pub(super) fn tell(&self, input: TrackerInput) {
+        // Queue the actions under the tracker's lock, so that they stay in the order of its steps.
+        let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        let actions = tracker.step(input, Instant::now());
+        self.actions.lock().unwrap_or_else(PoisonError::into_inner).extend(actions);
+        self.tracker_stepped.notify_one();
+    }
+
+    pub(super) fn take_actions(&self) -> Vec<TrackerAction> {
+        std::mem::take(&mut self.actions.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Asks dockerd to describe a container, which it does only once that is not locked.
+    pub(super) async fn inspect(&self, id: &ContainerId) -> Result<ContainerInspect, DockerApiError> {
+        self.api.get(&format!("/containers/{id}/json")).await
     }
 
     pub(super) fn remember_network(&self, docker_id: &DockerNetworkId, id: Id) -> Result<(), Error> {

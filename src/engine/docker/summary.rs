@@ -3,67 +3,108 @@
 use std::collections::BTreeMap;
 use std::iter::successors;
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZero;
 use std::sync::Arc;
 
+use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{Id, Protocol};
 
-use super::ids::DockerNetworkId;
+use super::ids::{self, DockerNetworkId};
+use super::inspect::{ContainerInspect, DockerEndpointSettings, DockerPortBinding, parse_port};
 use crate::api::container_list::ContainerDetails;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ContainerSummary {
+pub(crate) struct ContainerSummary {
     /// Shared, since labels are long and each reader's view has them.
-    pub(super) details: Arc<ContainerDetails>,
+    pub(crate) details: Arc<ContainerDetails>,
     /// The ports that Docker lists, each with the sockets of this host at which it is published. `None` if the port is
     /// only exposed. Docker lists no ports for a container that is stopped, or off its bridges.
-    pub(super) bindings: BTreeMap<(u16, Protocol), Option<Vec<SocketAddr>>>,
+    pub(crate) bindings: BTreeMap<(u16, Protocol), Option<Vec<SocketAddr>>>,
     /// The network that the container was created on, or `host`, or `container:NAME`.
-    pub(super) network_mode: String,
+    pub(crate) network_mode: String,
     /// Its networks, by their names in this host's Docker. A stopped container keeps them, without endpoints.
-    pub(super) networks: BTreeMap<String, ConnectedNetwork>,
-    /// `None` if the summary is not from an inspection. Readers do not get this.
-    pub(super) inspected: Option<InspectedRun>,
+    pub(crate) networks: BTreeMap<String, ConnectedNetwork>,
+    /// Its first process, if it runs and has been inspected. Readers do not get this.
+    pub(crate) pid: Option<NonZero<u32>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ConnectedNetwork {
+pub(crate) struct ConnectedNetwork {
     /// May be empty until the container's first start.
-    pub(super) id: DockerNetworkId,
+    pub(crate) id: DockerNetworkId,
     /// `None` while the container is stopped, or waits for its restart.
-    pub(super) endpoint: Option<Id>,
-    pub(super) addresses: Vec<IpAddr>,
+    pub(crate) endpoint: Option<Id>,
+    pub(crate) addresses: Vec<IpAddr>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct InspectedRun {
-    /// Where dockerd describes the container's image.
-    pub(super) image_path: String,
-    /// The container's first process, or 0.
-    pub(super) pid: u32,
+impl ContainerInspect {
+    pub(crate) fn summary(&self) -> ContainerSummary {
+        let published = &self.network_settings.ports;
+        let ports = published.keys().chain(self.config.exposed_ports.keys()).filter_map(|key| parse_port(key));
+        let details = ContainerDetails {
+            id: self.id.to_string(),
+            name: self.name().to_owned(),
+            state: self.state.status.clone(),
+            health: self.health_status().map(str::to_owned),
+            labels: self.config.labels.clone(),
+            ports: ports.into_set(),
+            image: self.config.image.clone(),
+            created: self.created,
+        };
+
+        let mut bindings = BTreeMap::new();
+        for (key, sockets) in published {
+            if let Some(port) = parse_port(key) {
+                bindings.insert(
+                    port,
+                    sockets.as_ref().map(|it| it.iter().filter_map(DockerPortBinding::host_socket).collect()),
+                );
+            }
+        }
+
+        let networks = self.network_settings.networks.iter();
+        ContainerSummary {
+            details: Arc::new(details),
+            bindings,
+            network_mode: self.network_mode().to_owned(),
+            networks: networks.map(|(name, settings)| (name.clone(), settings.summary())).into_map(),
+            pid: NonZero::new(self.pid()),
+        }
+    }
+}
+
+impl DockerEndpointSettings {
+    fn summary(&self) -> ConnectedNetwork {
+        ConnectedNetwork {
+            id: self.network.clone(),
+            endpoint: (!self.endpoint.is_empty()).then(|| ids::endpoint(&self.endpoint)),
+            addresses: [&self.ipv4, &self.ipv6].into_iter().filter_map(|ip| ip.parse().ok()).collect(),
+        }
+    }
 }
 
 impl ContainerSummary {
     /// Its endpoints on all kinds of networks. Docker also gives it one on `host` or `none`.
-    pub(super) fn endpoints(&self) -> impl Iterator<Item = Id> {
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = Id> {
         self.networks.values().filter_map(|network| network.endpoint)
     }
 
     /// The container among `all` whose network namespace this one has joined by `--network container:NAME`, also by
     /// way of others. Otherwise this one.
-    pub(super) fn network_owner<'a>(&'a self, all: &'a [Arc<ContainerSummary>]) -> &'a ContainerSummary {
+    pub(crate) fn network_owner<'a>(&'a self, all: &'a [Arc<ContainerSummary>]) -> &'a ContainerSummary {
         let joined = successors(Some(self), |it| find_container(all, it.network_mode.strip_prefix("container:")?));
         // Renames can make a cycle of names.
         joined.take(all.len() + 1).last().unwrap_or(self)
     }
 }
 
-pub(super) fn find_container<'a>(all: &'a [Arc<ContainerSummary>], named: &str) -> Option<&'a ContainerSummary> {
+pub(crate) fn find_container<'a>(all: &'a [Arc<ContainerSummary>], named: &str) -> Option<&'a ContainerSummary> {
     find_by_id_or_name(all, named, |it| (&it.details.id, &it.details.name)).map(Arc::as_ref)
 }
 
 /// Finds a container or a network as dockerd does: by its id, else by its name, else by the start of its id if that is
 /// unique. Of several with one name, the first counts.
-pub(super) fn find_by_id_or_name<'a, T>(
+pub(crate) fn find_by_id_or_name<'a, T>(
     all: &'a [T],
     named: &str,
     id_and_name: fn(&T) -> (&str, &str),

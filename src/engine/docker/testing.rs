@@ -2,12 +2,16 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::Instant;
 
 use axum::Router;
+use serde_json::Value;
 use vxmesh_controlplane::tables::NewNetwork;
 
+use super::containers::list::{ContainerSelection, ListedContainer};
+use super::containers::tracker::{TrackerAction, TrackerInput};
 use super::ids::DockerNetworkId;
+use super::inspect::ContainerInspect;
 use super::state::{DockerDriver, provide_network};
 
 pub(super) fn driver_with_dockerd(dir: &Path, dockerd: Router) -> Arc<DockerDriver> {
@@ -18,10 +22,37 @@ pub(super) fn driver_with_dockerd(dir: &Path, dockerd: Router) -> Arc<DockerDriv
     Arc::new(DockerDriver::new(control, &socket).unwrap())
 }
 
-/// For a test whose dockerd leaves a request unanswered. Its result must not depend on the other requests' speed.
-pub(super) fn shorten_timeout(docker: &mut Arc<DockerDriver>) {
-    let api = &mut Arc::get_mut(docker).unwrap().api;
-    *api = api.with_timeout(Duration::from_millis(200));
+/// A container as a list with this entry describes it.
+pub(super) fn listed(entry: Value) -> ContainerInspect {
+    serde_json::from_value::<ListedContainer>(entry).unwrap().into()
+}
+
+/// Acts as if the daemon had just connected to a dockerd that lists these containers.
+pub(super) fn tell_containers(docker: &DockerDriver, entries: impl IntoIterator<Item = Value>) {
+    docker.tell(TrackerInput::Restored);
+    docker.tell(TrackerInput::ConnectionLost);
+    docker.tell(TrackerInput::Subscribed);
+    tell_list(docker, entries);
+}
+
+/// Acts as if dockerd had just listed all its containers.
+pub(super) fn tell_list(docker: &DockerDriver, entries: impl IntoIterator<Item = Value>) {
+    let request = docker.containers().list_request(ContainerSelection::All, Instant::now());
+    docker.tell(TrackerInput::Listed(request, Ok(entries.into_iter().map(listed).collect())));
+}
+
+/// Performs the tracker's actions until it has no more. Its lists get no answer, so that the test decides on those.
+pub(super) async fn perform_actions(docker: &Arc<DockerDriver>) {
+    loop {
+        let mut actions = docker.take_actions();
+        actions.retain(|action| !matches!(action, TrackerAction::List(_)));
+        if actions.is_empty() {
+            return;
+        }
+        for action in actions {
+            docker.clone().perform(action).await;
+        }
+    }
 }
 
 /// Creates a network of ours, whose id in Docker is its name.

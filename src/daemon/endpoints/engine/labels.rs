@@ -20,7 +20,7 @@ const PLAIN_CONTAINER_PREFIX: &str = "plain/";
 const IMAGE_LABELS_PREFIX: &str = "image_labels/";
 
 /// What the Docker plug-in has to remember of containers' labels, because dockerd cannot always be asked.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoredLabels {
     /// The engine's networks on which containers have settings among their labels, or are stopped with rules.
     pub(crate) networks: BTreeSet<String>,
@@ -52,11 +52,6 @@ impl StoredLabels {
 }
 
 impl Control {
-    /// The endpoints of this host's engine.
-    pub(crate) fn engine_endpoints(&self) -> BTreeSet<Id> {
-        self.lock().node.attachments.iter().filter(|(_, attachment)| attachment.engine).map(|(id, _)| *id).into_set()
-    }
-
     /// The names of the endpoints whose traffic waits for their labels.
     pub(crate) fn paused_endpoints(&self) -> BTreeMap<Id, String> {
         let node = &self.lock().node;
@@ -127,16 +122,25 @@ impl Control {
 
     /// Writes only the rows that differ.
     pub(crate) fn replace_stored_labels(&self, labels: StoredLabels) -> Result<(), Error> {
-        let (old, new) = (self.stored_labels()?.into_rows(), labels.into_rows());
-        if old == new {
+        let stored = self.stored_labels()?;
+        if stored == labels {
             return Ok(());
         }
+
+        let new_networks = (stored.networks != labels.networks).then(|| labels.networks.clone());
+        let (old, new) = (stored.into_rows(), labels.into_rows());
         self.store.commit(|changes| {
             for key in old.keys().filter(|key| !new.contains_key(*key)) {
                 changes.delete(ENGINE_STATE, key)?;
             }
             let mut changed = new.iter().filter(|(key, values)| old.get(*key) != Some(values));
             changed.try_for_each(|(key, values)| changes.put(ENGINE_STATE, key, values))
-        })
+        })?;
+
+        if let Some(networks) = new_networks {
+            let which = "the Docker networks of containers with settings, and of stopped containers with rules";
+            tracing::info!(?networks, "{which}, have changed");
+        }
+        Ok(())
     }
 }

@@ -3,7 +3,6 @@
 use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{AddressAllocator, Id, NetworkRecord, Tables, listed};
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::limits::abridge::abridge;
 
 use crate::daemon::Control;
@@ -17,17 +16,6 @@ impl Control {
     /// Calls `read` under the state's lock.
     pub(crate) fn read_node<T>(&self, read: impl FnOnce(&NodeState, Now) -> T) -> T {
         read(&self.lock().node, self.now())
-    }
-
-    /// The ids of this host's tasks that Docker has not called healthy yet, or calls unhealthy.
-    pub(crate) fn unready_tasks(&self) -> Vec<String> {
-        let node = &self.lock().node;
-        let of_engine = node.attachments.iter().filter(|(_, attachment)| attachment.engine);
-        let unready = of_engine.filter_map(|(id, _)| node.tables.get_endpoint(id)).filter(|endpoint| {
-            let standing = endpoint.service.as_ref().map(|membership| membership.standing);
-            matches!(standing, Some(BackendHealth::Starting | BackendHealth::Unhealthy))
-        });
-        unready.filter_map(|endpoint| endpoint.container.clone()).collect()
     }
 
     pub(crate) fn set_managed_swarm(&self, swarm: Option<String>) -> Result<(), Error> {

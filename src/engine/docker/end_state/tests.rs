@@ -1,19 +1,19 @@
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 use axum::Router;
 use axum::http::{Method, StatusCode, Uri};
 use serde_json::{Value, json};
 use vxmesh_controlplane::tables::{
-    COMPOSE_PROJECT_LABEL, EndpointRecord, MAX_ENGINE_ALIASES, NewNetwork, PLACEHOLDER_LABEL, ServiceCreate,
+    COMPOSE_PROJECT_LABEL, EndpointRecord, Id, MAX_ENGINE_ALIASES, NewNetwork, PLACEHOLDER_LABEL, ServiceCreate,
 };
 
 use super::*;
 use crate::daemon::tests::add_engine_endpoint;
-use crate::engine::docker::container_records::InspectionState;
 use crate::engine::docker::ids::DockerNetworkId;
 use crate::engine::docker::network_list::{driver_of_namesake, provisional};
 use crate::engine::docker::state::provide_network;
-use crate::engine::docker::testing::{driver_with_dockerd, shorten_timeout};
+use crate::engine::docker::testing::{driver_with_dockerd, perform_actions, tell_containers, tell_list};
 use crate::host::thread_pools::blocking;
 
 const CONTAINER: &str = "0123456789abcdef";
@@ -23,7 +23,6 @@ const NOTHING: EndStateReport = EndStateReport { problems: Vec::new(), notes: Ve
 struct MockDockerd {
     /// The inspection of the only container.
     container: Value,
-    is_locked: bool,
     networks: Vec<Value>,
     /// Why it creates no network.
     refusal: Option<&'static str>,
@@ -41,12 +40,10 @@ struct CheckedHost {
 }
 
 impl MockDockerd {
-    /// `None` if it does not answer.
-    fn answer(&mut self, method: &Method, uri: &Uri) -> Option<(StatusCode, String)> {
+    fn answer(&mut self, method: &Method, uri: &Uri) -> (StatusCode, String) {
         self.requests += 1;
         let body = match (uri.path(), self.refusal) {
-            (_, Some(why)) if method == Method::POST => return Some((StatusCode::FORBIDDEN, why.to_owned())),
-            (path, _) if path.contains(CONTAINER) && self.is_locked => return None,
+            (_, Some(why)) if method == Method::POST => return (StatusCode::FORBIDDEN, why.to_owned()),
             (path, _) if path.contains(CONTAINER) => self.container.clone(),
             (path, _) if path.ends_with("/networks") => {
                 let is_wanted = |network: &&Value| uri.query().is_none() || network["Driver"] == "vxmesh";
@@ -54,7 +51,7 @@ impl MockDockerd {
             }
             _ => json!([]),
         };
-        Some((StatusCode::OK, body.to_string()))
+        (StatusCode::OK, body.to_string())
     }
 }
 
@@ -62,16 +59,11 @@ impl CheckedHost {
     async fn new() -> CheckedHost {
         let dockerd = Arc::<Mutex<MockDockerd>>::default();
         let served = dockerd.clone();
-        let router = Router::new().fallback(async move |method: Method, uri: Uri| {
-            let answer = served.lock().unwrap().answer(&method, &uri);
-            match answer {
-                Some(answer) => answer,
-                None => std::future::pending().await,
-            }
-        });
+        let router =
+            Router::new().fallback(async move |method: Method, uri: Uri| served.lock().unwrap().answer(&method, &uri));
         let dir = tempfile::tempdir().unwrap();
         let docker = driver_with_dockerd(dir.path(), router);
-        docker.known().containers.match_list([]);
+        tell_containers(&docker, []);
 
         let shop = create_network(&docker, "shop", NewNetwork { name: "shop".into(), ..Default::default() }).await;
         CheckedHost { docker, dockerd, check: EndStateCheck::default(), has_other_hosts: true, shop, _dir: dir }
@@ -85,7 +77,7 @@ impl CheckedHost {
     async fn start_container(&self, aliases: &[String], is_moved: bool) {
         let networks = json!({ "shop": { "NetworkID": "shop", "EndpointID": "e", "Aliases": aliases } });
         self.dockerd().container = json!({
-            "Id": CONTAINER, "Name": "/web", "State": { "Running": true }, "Config": {},
+            "Id": CONTAINER, "Name": "/web", "State": { "Running": true, "Status": "running" }, "Config": {},
             "NetworkSettings": { "Networks": networks },
         });
         let (control, shop) = (self.docker.control.clone(), self.shop);
@@ -96,40 +88,40 @@ impl CheckedHost {
         added.await.unwrap();
     }
 
-    /// As the event of its start does. The check's own inspection could time out on a busy machine.
+    /// Gives the tracker a list with the container. That causes an inspection, if the container has changed.
+    fn list_container(&self) {
+        let container = self.dockerd().container.clone();
+        let listed = json!({
+            "Id": CONTAINER, "Names": [container["Name"]], "State": container["State"]["Status"],
+            "NetworkSettings": container["NetworkSettings"],
+        });
+        tell_list(&self.docker, [listed]);
+    }
+
     async fn describe_container(&self) {
-        self.docker.sync_container(&ContainerId::new(CONTAINER)).await.unwrap();
+        self.list_container();
+        perform_actions(&self.docker).await;
     }
 
     fn endpoint(&self) -> EndpointRecord {
         self.docker.control.read_node(|node, _| node.tables.get_endpoint(&ids::endpoint("e")).unwrap().clone())
     }
 
+    /// A round of the check, after dockerd has answered what the last one has asked for.
     async fn round(&mut self) -> EndStateReport {
-        let container = self.dockerd().container.clone();
-        let listed = json!({
-            "Id": CONTAINER, "Names": [container["Name"].as_str().unwrap_or_default()], "State": "running",
-            "NetworkSettings": container["NetworkSettings"],
-        });
-        let running = [serde_json::from_value(listed).unwrap()];
-        self.check.run(&self.docker, Some(&running), self.has_other_hosts).await
+        perform_actions(&self.docker).await;
+        self.round_without_answers().await
+    }
+
+    async fn round_without_answers(&mut self) -> EndStateReport {
+        let running = self.docker.containers().running();
+        self.check.run(&self.docker, running.as_deref(), self.has_other_hosts).await
     }
 
     /// What two rounds confirm.
     async fn report(&mut self) -> EndStateReport {
         self.round().await;
         self.round().await
-    }
-
-    /// Runs rounds until `is_done`, since an inspection that takes long is left to the next round.
-    async fn rounds_until(&mut self, is_done: impl Fn(&CheckedHost, &EndStateReport) -> bool) -> EndStateReport {
-        for _ in 0..20 {
-            let report = self.round().await;
-            if is_done(self, &report) {
-                return report;
-            }
-        }
-        panic!("20 rounds of the check have not got there");
     }
 
     async fn reconcile(&self) {
@@ -166,13 +158,13 @@ async fn a_container_that_was_never_described_gets_its_names_and_then_costs_no_r
     let mut host = CheckedHost::new().await;
     host.start_container(&sites(1), true).await;
 
-    let report = host.rounds_until(|host, _| host.endpoint().container.is_some()).await;
+    host.list_container();
+    let report = host.round().await;
     assert_eq!((report, host.endpoint().name, host.endpoint().aliases), (NOTHING, "web".to_owned(), sites(1)));
 
-    let (requests, listed_at) = (host.dockerd().requests, Instant::now());
+    let requests = host.dockerd().requests;
     assert_eq!(host.report().await, NOTHING);
     assert_eq!(host.dockerd().requests, requests);
-    assert!(host.docker.known().list_schedule.is_current(listed_at, listed_at));
 }
 
 #[tokio::test]
@@ -182,37 +174,39 @@ async fn a_missed_rename_is_repaired() {
     host.describe_container().await;
 
     host.dockerd().container["Name"] = json!("/renamed");
+    host.list_container();
 
-    assert_eq!(host.rounds_until(|host, _| host.endpoint().name == "renamed").await, NOTHING);
+    assert_eq!((host.round().await, host.endpoint().name), (NOTHING, "renamed".to_owned()));
 }
 
 #[tokio::test]
-async fn a_locked_container_is_no_problem_and_is_inspected_again_later() {
+async fn a_locked_container_is_no_problem_and_is_described_later() {
     let mut host = CheckedHost::new().await;
-    host.start_container(&[], false).await;
-    host.dockerd().is_locked = true;
-    shorten_timeout(&mut host.docker);
+    host.start_container(&[], true).await;
+    host.list_container();
 
-    assert_eq!(host.report().await, NOTHING);
+    for _ in 0..2 {
+        assert_eq!(host.round_without_answers().await, NOTHING);
+    }
 
-    let known = host.docker.known();
-    assert_eq!(known.containers.get(&ContainerId::new(CONTAINER)).unwrap().inspection, InspectionState::FailedOnce);
+    assert_eq!((host.round().await, host.endpoint().name), (NOTHING, "web".to_owned()));
 }
 
 #[tokio::test]
-async fn a_missing_namespace_is_a_problem_after_a_new_list_and_only_while_the_container_runs() {
+async fn a_missing_namespace_is_a_problem_after_a_new_inspection_and_only_while_the_container_runs() {
     let mut host = CheckedHost::new().await;
     host.start_container(&[], false).await;
-    let listed_at = Instant::now();
+    host.describe_container().await;
+    let requests = host.dockerd().requests;
 
     assert_eq!(host.round().await, NOTHING);
-    let report = host.rounds_until(|_, report| !report.problems.is_empty()).await;
+    let report = host.round().await;
 
     let (harm, why) = ("it cannot resolve the cluster's names", "the daemon cannot see its network namespace");
     assert_eq!(report.problems, [codes::container_incomplete("web", "shop", harm, why)]);
-    assert!(!host.docker.known().list_schedule.is_current(listed_at, listed_at));
+    assert!(host.dockerd().requests > requests);
 
-    host.dockerd().container["State"]["Running"] = json!(false);
+    host.dockerd().container["State"] = json!({ "Running": false, "Status": "exited" });
     assert_eq!(host.round().await, NOTHING);
 }
 

@@ -3,12 +3,16 @@
 use std::sync::Mutex;
 
 use axum::http::Method;
+use tokio::runtime::Handle;
 use vxmesh_controlplane::tables::COMPOSE_PROJECT_LABEL;
 use vxmesh_datapath::core::policy::{Action, Direction, RuleSpec, Subject};
 
 use super::*;
-use crate::engine::docker::container_records::{ContainerKind, DockerdState, NetworksPoll};
+use crate::engine::docker::api::DockerApiError;
+use crate::engine::docker::containers::events::ContainerEvent;
+use crate::engine::docker::containers::tracker::{Inspection, TrackerAction, TrackerInput};
 use crate::engine::docker::ids::ContainerId;
+use crate::engine::docker::testing::tell_containers;
 
 /// That of the network `shop`, which the cluster has, and dockerd lacks.
 const SHOP_SUBNET: &str = "10.201.0.0/24";
@@ -60,7 +64,7 @@ async fn with_host(test: impl FnOnce(MockDockerHost) + Send + 'static) {
         let rule = RuleSpec::new(Action::Deny, Direction::Egress, "private");
         let shop = control.provide_network(&new, [7; 32], &[rule])?.id;
         let docker = Arc::new(DockerDriver::new(control, &socket)?);
-        docker.known().containers.match_list([]);
+        tell_containers(&docker, []);
         test(MockDockerHost { docker, lists, shop });
         Ok(())
     });
@@ -101,10 +105,36 @@ impl MockDockerHost {
         self.docker.known().offered_at.insert(self.shop, Instant::now() + Duration::from_secs(3600));
     }
 
-    fn add_record(&self, id: &str, kind: ContainerKind) {
-        let id = ContainerId::new(id);
-        self.docker.known().containers.add(&id);
-        self.docker.update_record(&id, |record| record.kind = kind);
+    /// Acts as if a stopped container had changed, and dockerd had described it with these networks. Stores the result.
+    fn inspect(&self, id: &str, networks: Value) {
+        self.docker.tell(TrackerInput::Event(ContainerId::new(id), ContainerEvent::Changed));
+        let container = json!({
+            "Id": id, "Name": "/app", "State": { "Running": false }, "Config": {},
+            "NetworkSettings": { "Networks": networks },
+        });
+        let container = Arc::new(serde_json::from_value(container).unwrap());
+
+        loop {
+            let actions = self.docker.take_actions();
+            if actions.is_empty() {
+                return;
+            }
+            for action in actions {
+                match action {
+                    TrackerAction::Inspect(asked, generation) if *asked == *id => {
+                        let networks = self.docker.network_mix(&container);
+                        let inspection = Inspection { container: container.clone(), networks };
+                        self.docker.tell(TrackerInput::Inspected(asked, generation, Ok(inspection)));
+                    }
+                    TrackerAction::Inspect(other, generation) => {
+                        let timeout = DockerApiError::Away("docker.sock".into(), "it is locked".into());
+                        self.docker.tell(TrackerInput::Inspected(other, generation, Err(timeout)));
+                    }
+                    TrackerAction::Store(_) => Handle::current().block_on(self.docker.clone().perform(action)),
+                    _ => {}
+                }
+            }
+        }
     }
 
     /// Removes the network that a test has created.
@@ -115,7 +145,7 @@ impl MockDockerHost {
 
     fn reconcile(&self) {
         // The mock accepts no new network.
-        let _ = tokio::runtime::Handle::current().block_on(self.docker.reconcile_networks(&mut Default::default()));
+        let _ = Handle::current().block_on(self.docker.reconcile_networks(&mut Default::default()));
     }
 
     /// Restarts the daemon's driver, with a dockerd that does not answer.
@@ -383,8 +413,7 @@ async fn a_container_is_plain_only_if_dockerd_or_the_store_says_so() {
             [true, false, false, false, false]
         );
 
-        host.add_record("stored", ContainerKind::Plain { networks: ["front".to_owned()].into() });
-        tokio::runtime::Handle::current().block_on(host.docker.store_labelled());
+        host.inspect("stored", json!({ "shop": {} }));
         host.restart();
 
         assert_eq!(
@@ -405,12 +434,7 @@ async fn a_container_is_not_plain_if_another_of_its_networks_may_give_it_rules()
                 host.docker.control.provide_network(&new, [number; 32], &[]).unwrap().id
             });
         let remember = |host: &MockDockerHost, second: &str, options: Value| {
-            let joined = |options| json!({ "NetworkID": "", "EndpointID": "", "DriverOpts": options });
-            let networks = json!({ "Networks": { "front": joined(json!(null)), second: joined(options) } });
-            let inspected = json!({
-                "Id": second, "Name": "/app", "State": { "Running": false }, "Config": {}, "NetworkSettings": networks,
-            });
-            host.docker.remember_if_plain(&serde_json::from_value(inspected).unwrap());
+            host.inspect(second, json!({ "front": {}, second: { "DriverOpts": options } }));
         };
         // Each container is called as its second network. `shop` has a rule, and `bridge` is another driver's.
         let ids = ["side", "bridge", "back", "shop"];
@@ -419,14 +443,12 @@ async fn a_container_is_not_plain_if_another_of_its_networks_may_give_it_rules()
         assert_eq!(ids.map(|id| host.docker.is_plain(&ContainerId::new(id), &front)), [false, true, false, false]);
 
         for id in ids {
-            host.add_record(id, ContainerKind::Unknown);
             remember(&host, id, json!({}));
         }
         assert_eq!(ids.map(|id| host.docker.is_plain(&ContainerId::new(id), &front)), [true, true, true, false]);
         remember(&host, "back", json!({ "allow": "a.org" }));
         assert!(!host.docker.is_plain(&ContainerId::new("back"), &front));
 
-        tokio::runtime::Handle::current().block_on(host.docker.store_labelled());
         host.restart();
         assert_eq!(ids.map(|id| host.docker.is_plain(&ContainerId::new(id), &front)), [true, true, false, false]);
     })
@@ -437,7 +459,7 @@ async fn a_container_is_not_plain_if_another_of_its_networks_may_give_it_rules()
 async fn a_labelled_container_counts_for_the_networks_that_it_has_at_join() {
     with_host(|host| {
         let pool = host.create_network("front", AUTOMATIC, &json!({})).unwrap();
-        host.add_record("app", ContainerKind::Labelled { networks: Some(["back".to_owned()].into()) });
+        host.docker.tell(TrackerInput::Event(ContainerId::new("app"), ContainerEvent::Created { has_settings: true }));
 
         for (state, networks, is_expected) in
             [("running", json!({ "back": {} }), false), ("created", json!({ "back": {}, "front": {} }), true)]
@@ -448,56 +470,22 @@ async fn a_labelled_container_counts_for_the_networks_that_it_has_at_join() {
         }
 
         // A dockerd that starts cannot be asked.
-        host.docker.known().containers.dockerd = DockerdState::Booting;
-        assert!(host.docker.expects_labels(&DockerNetworkId::new(NEW), "front"));
+        host.docker.tell(TrackerInput::ConnectionLost);
+        assert!(host.docker.expects_restricted_container(&DockerNetworkId::new(NEW), "front", true));
     })
     .await;
 }
 
 #[tokio::test]
-async fn an_inspection_that_ends_after_its_containers_removal_leaves_no_row() {
+async fn a_labelled_container_counts_although_the_event_of_its_creation_is_lost() {
     with_host(|host| {
-        let networks = json!({ "Networks": { "shop": { "NetworkID": "", "EndpointID": "" } } });
-        let inspected = json!({
-            "Id": "job", "Name": "/job", "State": { "Running": false }, "Config": {}, "NetworkSettings": networks,
-        });
-        let inspected = serde_json::from_value(inspected).unwrap();
-        let stored_rows = || host.docker.known().containers.to_stored().plain_containers.len();
-        host.add_record("job", ContainerKind::Unknown);
-        host.docker.remember_if_plain(&inspected);
-        assert_eq!(stored_rows(), 1);
+        let pool = host.create_network("front", AUTOMATIC, &json!({})).unwrap();
+        let networks = json!({ "Networks": { "front": {} } });
+        let labels = json!({ "vxmesh.deny": "any" });
+        let created = json!({ "Id": "app", "State": "created", "Labels": labels, "NetworkSettings": networks });
+        host.lists.lock().unwrap().containers = vec![created];
 
-        host.docker.known().containers.remove(&ContainerId::new("job"));
-        host.docker.remember_if_plain(&inspected);
-        assert_eq!(stored_rows(), 0);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_labelled_container_is_polled_unless_it_runs_and_its_last_change_has_been_read() {
-    with_host(|host| {
-        let id = ContainerId::new("app");
-        host.add_record("app", ContainerKind::Labelled { networks: Some(["back".to_owned()].into()) });
-        let is_polled_after = |state: &str, network: &str| {
-            let listed = json!({ "Id": "app", "State": state, "NetworkSettings": { "Networks": { network: {} } } });
-            host.lists.lock().unwrap().containers = vec![listed];
-            tokio::runtime::Handle::current().block_on(host.docker.clone().find_networks(vec![id.clone()]));
-            !host.docker.polled_labelled_ids().is_empty()
-        };
-
-        assert!(is_polled_after("exited", "back"));
-        assert!(is_polled_after("restarting", "back"));
-        assert!(!is_polled_after("running", "back"));
-        assert!(is_polled_after("running", "front"));
-
-        // In the future, so that a slow machine does not outlast it.
-        let event = NetworksPoll::after_change(Instant::now() + Duration::from_secs(3600));
-        host.docker.update_record(&id, |record| record.networks_poll = event);
-        assert!(is_polled_after("running", "front"));
-
-        host.docker.update_record(&id, |record| record.networks_poll = NetworksPoll::NeededUntil(Instant::now()));
-        assert!(!is_polled_after("running", "front"));
+        assert!(host.start_container(&pool).unwrap().awaits_labels);
     })
     .await;
 }

@@ -93,8 +93,8 @@ fn is_only_health_new(was: &ContainerSummary, is: &ContainerSummary) -> bool {
 /// Whether a running container has restarted between two summaries. Other hosts tell no process, but Docker gives each
 /// run new endpoints.
 fn is_another_run(was: &ContainerSummary, is: &ContainerSummary) -> bool {
-    if let (Some(was), Some(is)) = (&was.inspected, &is.inspected) {
-        return was.pid != is.pid;
+    if let (Some(was), Some(is)) = (was.pid, is.pid) {
+        return was != is;
     }
     let (old, new) = (was.endpoints().into_set(), is.endpoints().into_set());
     !old.is_empty() && !new.is_empty() && old.is_disjoint(&new)

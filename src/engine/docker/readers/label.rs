@@ -1,45 +1,14 @@
-//! Who is a reader: a container whose own label asks for it, and that has an endpoint in a namespace of its own.
+//! Says why a container with the label is no reader. That needs the label to be its own, and an endpoint in a namespace
+//! of its own.
 
 use std::sync::Arc;
 
 use vxmesh_datapath::core::limits::abridge::abridge;
 
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
-use crate::engine::docker::api::DockerApiError;
-use crate::engine::docker::container_records::{ContainerRecord, ReaderLabel};
-use crate::engine::docker::ids::ContainerId;
-use crate::engine::docker::state::DockerDriver;
+use crate::engine::docker::containers::tracker::ReaderLabel;
 use crate::engine::docker::summary::ContainerSummary;
-use crate::engine::settings::READER_LABEL;
-
-const READ_ONLY: &str = "read-only";
-
-/// Where dockerd describes the container's image, if that must be read to know whose the label is.
-pub(super) fn unchecked_image(record: &ContainerRecord) -> Option<&str> {
-    let summary = record.summary.as_ref().filter(|_| record.reader_label == ReaderLabel::Unchecked)?;
-    let has_label = summary.details.labels.get(READER_LABEL).is_some_and(|value| value == READ_ONLY);
-    summary.inspected.as_ref().filter(|_| has_label).map(|inspected| inspected.image_path.as_str())
-}
-
-impl DockerDriver {
-    /// Finds out whether a container's label is its own. Docker mixes an image's labels with the user's. The answer is
-    /// stored, because the container can outlive its image.
-    pub(super) async fn check_reader_label(&self, id: &ContainerId) -> Result<(), DockerApiError> {
-        let path = self.known().containers.get(id).and_then(unchecked_image).map(str::to_owned);
-        let Some(path) = path else { return Ok(()) };
-
-        let label = match self.read_image_labels(&path).await? {
-            Some(of_image) if of_image.get(READER_LABEL).is_some_and(|value| value == READ_ONLY) => {
-                ReaderLabel::OfImage
-            }
-            Some(_) => ReaderLabel::Own,
-            None => ReaderLabel::ImageRemoved,
-        };
-        self.update_record(id, |record| record.reader_label = label);
-        self.store_labelled().await;
-        Ok(())
-    }
-}
+use crate::engine::settings::{READ_ONLY, READER_LABEL};
 
 /// Why a running container with the label gets no listener. `None` if it shares the namespace of one that `is_served`.
 pub(super) fn why_unserved(

@@ -3,7 +3,7 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `label` | who is a reader, and why a container is none |
+//! | `label` | why a container is no reader |
 //! | `listener` | one reader's socket, and its view |
 //! | `server`, `request` | HTTP with a reader, and the calls that it may make |
 //! | `view` | what a reader sees, in Docker's JSON |
@@ -37,7 +37,7 @@ use self::listener::{ReaderListener, local_containers};
 use self::peers::Peers;
 use self::sharing::Subscribers;
 use self::view::NetworkSummary;
-use super::container_records::ReaderLabel;
+use super::containers::tracker::ReaderLabel;
 use super::ids::{ContainerId, DockerNetworkId};
 use super::state::DockerDriver;
 use super::summary::ContainerSummary;
@@ -119,7 +119,7 @@ impl Readers {
         let failures = self.sync_listeners().await;
         self.peers.follow(&control, &self.listeners.values().flat_map(ReaderListener::networks).into_set());
 
-        let summaries = self.docker.summaries();
+        let summaries = self.docker.containers().summaries();
         self.start_lookup(&summaries);
         self.publish_views(&summaries);
 
@@ -132,7 +132,7 @@ impl Readers {
     /// Listens in the namespace of each reader, and in no other. Returns the failures, by the readers' ids. It needs
     /// only what is stored, so it works before dockerd answers.
     async fn sync_listeners(&mut self) -> BTreeMap<String, Error> {
-        let ids = self.docker.known().containers.ids_where(|record| record.reader_label == ReaderLabel::Own);
+        let ids = self.docker.containers().ids_where(|record| record.stored.reader_label == ReaderLabel::Own);
         let ids = ids.iter().map(ContainerId::to_string).into_set();
         let wanted = if ids.is_empty() { BTreeMap::new() } else { self.docker.control.own_namespaces(&ids) };
         self.listeners.retain(|id, listener| wanted.get(id).is_some_and(|it| it.id == listener.namespace.id));
@@ -153,25 +153,21 @@ impl Readers {
         failures
     }
 
-    /// Asks dockerd for what the summaries lack: whose a new label is, and for readers the details of a new network.
+    /// Asks dockerd for the details of its networks, if there is a reader and a container is on a new one.
     fn start_lookup(&mut self, summaries: &[Arc<ContainerSummary>]) {
-        let unchecked = self.docker.known().containers.ids_where(|record| label::unchecked_image(record).is_some());
         let networks = || summaries.iter().flat_map(|it| it.networks.values());
         let in_use = || networks().filter(|network| network.endpoint.is_some()).map(|network| &network.id);
         let has_all_networks = self.listeners.is_empty()
             || self.networks.as_ref().is_some_and(|listed| in_use().all(|id| listed.asked_for.contains(id)));
-        if !self.lookup.is_empty() || (unchecked.is_empty() && has_all_networks) {
-            return;
+        if self.lookup.is_empty() && !has_all_networks {
+            self.lookup.spawn(list_networks(self.docker.clone(), in_use().cloned().into_set()));
         }
-
-        let wanted_networks = (!has_all_networks).then(|| in_use().cloned().into_set());
-        self.lookup.spawn(look_up(self.docker.clone(), unchecked, wanted_networks));
     }
 
     fn publish_views(&mut self, summaries: &[Arc<ContainerSummary>]) {
         let has_listed_dockerd = {
-            let containers = &self.docker.known().containers;
-            containers.are_summarized && containers.are_listed()
+            let containers = self.docker.containers();
+            containers.has_caught_up_once() && containers.has_all_containers()
         };
         let is_complete = self.networks.is_some() && self.peers.have_answered();
         let ready: Vec<_> =
@@ -220,7 +216,8 @@ impl Readers {
                 continue;
             }
 
-            let label = self.docker.known().containers.get(&ContainerId::new(&details.id)).map(|it| it.reader_label);
+            let label =
+                self.docker.containers().record(&ContainerId::new(&details.id)).map(|it| it.stored.reader_label);
             let is_served = |id: &str| self.listeners.contains_key(id);
             problems.extend(label::why_unserved(container, label.unwrap_or_default(), summaries, is_served));
         }
@@ -228,27 +225,14 @@ impl Readers {
     }
 }
 
-/// Checks the labels of the `unchecked` containers, and lists the networks if some are wanted. After a failure, it
-/// pauses before it returns, since the next round would ask again at once.
-async fn look_up(
-    docker: Arc<DockerDriver>,
-    unchecked: Vec<ContainerId>,
-    wanted_networks: Option<BTreeSet<DockerNetworkId>>,
-) -> Option<ListedNetworks> {
-    let mut failure = None;
-    for id in &unchecked {
-        failure = docker.check_reader_label(id).await.err().or(failure);
-    }
-
-    if let Some(wanted) = wanted_networks {
-        match docker.api.get::<Vec<NetworkSummary>>("/networks").await {
-            Ok(all) => return Some(ListedNetworks { all: all.into(), asked_for: wanted }),
-            Err(e) => failure = Some(e),
+/// After a failure, it pauses before it returns, since the next round would ask again at once.
+async fn list_networks(docker: Arc<DockerDriver>, in_use: BTreeSet<DockerNetworkId>) -> Option<ListedNetworks> {
+    match docker.api.get::<Vec<NetworkSummary>>("/networks").await {
+        Ok(all) => Some(ListedNetworks { all: all.into(), asked_for: in_use }),
+        Err(e) => {
+            tracing::debug!("cannot list Docker's networks for its readers: {e}");
+            sleep(LOOKUP_RETRY_PAUSE).await;
+            None
         }
     }
-    if let Some(e) = failure {
-        tracing::debug!("cannot ask dockerd about a reader's image or networks: {e}");
-        sleep(LOOKUP_RETRY_PAUSE).await;
-    }
-    None
 }

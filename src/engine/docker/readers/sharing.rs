@@ -91,8 +91,9 @@ fn shared_list(docker: &DockerDriver, networks: &BTreeSet<Id>) -> Option<Contain
         on_networks.map(|it| it.id).filter(|id| node.attachments.get(id).is_some_and(|it| it.engine)).into_set()
     });
     // A host whose dockerd is stopped may have other endpoints there, such as VMs, and nothing to tell.
-    let is_ready = endpoints.is_empty() || docker.known().containers.are_summarized;
-    is_ready.then(|| list_with_endpoints(&docker.summaries(), &endpoints))
+    let is_ready = endpoints.is_empty() || docker.containers().has_caught_up_once();
+    let summaries = is_ready.then(|| docker.containers().summaries())?;
+    Some(list_with_endpoints(&summaries, &endpoints))
 }
 
 /// The running containers that use one of `endpoints`, without Swarm's tasks. If not all fit, the largest are left out,

@@ -17,18 +17,22 @@ use super::sharing::list_with_endpoints;
 use super::view::ReaderView;
 use super::{label, server};
 use crate::api::container_list::{ContainerAnswer, ContainerList, MAX_CONTAINER_LIST_SIZE};
-use crate::engine::docker::container_records::{DockerContainers, ReaderLabel};
+use crate::engine::docker::containers::events::ContainerEvent;
+use crate::engine::docker::containers::tracker::{ContainerTracker, ReaderLabel, TrackerInput};
 use crate::engine::docker::ids::{self, ContainerId, DockerNetworkId};
 use crate::engine::docker::inspect::{ContainerInspect, SERVICE_ID_LABEL};
-use crate::engine::docker::labelled::ListedContainer;
 use crate::engine::docker::summary::ContainerSummary;
-use crate::engine::docker::testing::driver_with_dockerd;
+use crate::engine::docker::testing::{self, driver_with_dockerd, perform_actions, tell_containers};
 
 const PROXY: Id = Id([1; 32]);
 const PRIVATE: Id = Id([2; 32]);
 
 /// A running container on `proxy`, whose endpoint has its name. `fields` has values by their JSON pointers.
 fn inspected(name: &str, fields: Value) -> ContainerInspect {
+    serde_json::from_value(inspection_json(name, fields)).unwrap()
+}
+
+fn inspection_json(name: &str, fields: Value) -> Value {
     let mut container = json!({
         "Id": format!("{name:0<64}"), "Name": format!("/{name}"), "Image": name, "ImageManifestDescriptor": null,
         "Created": "2027-01-08T10:20:30.0405Z",
@@ -47,7 +51,7 @@ fn inspected(name: &str, fields: Value) -> ContainerInspect {
     for (pointer, value) in fields.as_object().unwrap() {
         *container.pointer_mut(pointer).unwrap() = value.clone();
     }
-    serde_json::from_value(container).unwrap()
+    container
 }
 
 fn summary(name: &str, fields: Value) -> Arc<ContainerSummary> {
@@ -232,7 +236,7 @@ fn a_container_from_dockerds_list_is_listed_as_dockerd_did() {
     ] {
         let mut of_dockerd = item.clone();
         of_dockerd["Status"] = json!(status);
-        let view = view(&[&Arc::new(serde_json::from_value::<ListedContainer>(of_dockerd).unwrap().summary())]);
+        let view = view(&[&Arc::new(testing::listed(of_dockerd).summary())]);
 
         assert_eq!(view.list(&ListFilter::default()), json!([item]));
         let web = view.inspect("web").unwrap();
@@ -297,7 +301,7 @@ fn a_restart_between_two_views_is_an_exit_too_but_a_creation_or_an_old_exit_is_n
     let web = summary("web", json!({}));
     let remote = |endpoint: &str| {
         let inspected = inspected("web", json!({ "/NetworkSettings/Networks/proxy/EndpointID": endpoint }));
-        Arc::new(ContainerSummary { inspected: None, ..inspected.summary() })
+        Arc::new(ContainerSummary { pid: None, ..inspected.summary() })
     };
     let exited = |name: &str| summary("job", json!({ "/State/Status": "exited", "/Name": name }));
 
@@ -445,6 +449,13 @@ async fn only_a_label_that_the_image_of_the_containers_platform_lacks_makes_a_re
     let dockerd = Router::new().fallback(async move |uri: Uri| {
         let is_for_arm = uri.query().is_some_and(|query| query.contains("arm64"));
         match uri.path() {
+            path if let Some((_, id)) = path.split_once("/containers/") => {
+                let name = id.trim_end_matches("/json").trim_end_matches('0');
+                let arm = json!({ "platform": { "os": "linux", "architecture": "arm64" } });
+                let descriptor = if name == "foreign" { arm } else { Value::Null };
+                let fields = json!({ "/Config/Labels": labels(), "/ImageManifestDescriptor": descriptor });
+                (StatusCode::OK, inspection_json(name, fields).to_string())
+            }
             path if path.contains("/images/gone/") => (StatusCode::NOT_FOUND, String::new()),
             path if path.contains("/images/heir/") || is_for_arm => {
                 (StatusCode::OK, json!({ "Config": { "Labels": labels() } }).to_string())
@@ -454,23 +465,22 @@ async fn only_a_label_that_the_image_of_the_containers_platform_lacks_makes_a_re
     });
     let dir = tempfile::tempdir().unwrap();
     let docker = driver_with_dockerd(dir.path(), dockerd);
+    tell_containers(&docker, []);
 
-    let arm = json!({ "platform": { "os": "linux", "architecture": "arm64" } });
-    for (name, descriptor, expected) in [
-        ("own", Value::Null, ReaderLabel::Own),
-        ("heir", Value::Null, ReaderLabel::OfImage),
-        ("foreign", arm, ReaderLabel::OfImage),
-        ("gone", Value::Null, ReaderLabel::ImageRemoved),
+    for (name, expected) in [
+        ("own", ReaderLabel::Own),
+        ("heir", ReaderLabel::OfImage),
+        ("foreign", ReaderLabel::OfImage),
+        ("gone", ReaderLabel::ImageRemoved),
     ] {
-        let container = inspected(name, json!({ "/Config/Labels": labels(), "/ImageManifestDescriptor": descriptor }));
-        docker.known().containers.add(&container.id);
-        docker.summarize(&container);
-        docker.check_reader_label(&container.id).await.unwrap();
-        assert_eq!(docker.known().containers.get(&container.id).unwrap().reader_label, expected, "{name}");
+        let id = ContainerId::new(format!("{name:0<64}"));
+        docker.tell(TrackerInput::Event(id.clone(), ContainerEvent::Started));
+        perform_actions(&docker).await;
+        assert_eq!(docker.containers().record(&id).unwrap().stored.reader_label, expected, "{name}");
     }
 
-    let restored = DockerContainers::restore(docker.control.stored_labels().unwrap());
-    let readers = restored.ids_where(|record| record.reader_label == ReaderLabel::Own);
+    let restored = ContainerTracker::new(docker.control.stored_labels().unwrap());
+    let readers = restored.ids_where(|record| record.stored.reader_label == ReaderLabel::Own);
     assert_eq!(readers, [ContainerId::new(format!("{:0<64}", "own"))]);
 }
 
@@ -494,25 +504,6 @@ fn a_container_without_a_listener_is_told_why() {
         assert!(why(asking(mode, value), label).unwrap().contains(words), "{words}");
     }
     assert_eq!(why(asking("container:reader", "read-only"), ReaderLabel::Own), None);
-}
-
-#[tokio::test]
-async fn a_dockerd_that_restarts_beside_a_container_does_not_reset_its_health() {
-    let dir = tempfile::tempdir().unwrap();
-    let docker = driver_with_dockerd(dir.path(), Router::new());
-    for (status, pid, expected) in [("healthy", 7, "healthy"), ("starting", 7, "healthy"), ("starting", 8, "starting")]
-    {
-        let container = inspected("web", json!({ "/State/Health": { "Status": status }, "/State/Pid": pid }));
-        docker.known().containers.add(&container.id);
-        docker.summarize(&container);
-        assert_eq!(docker.summaries()[0].details.health.as_deref(), Some(expected));
-    }
-
-    // Its inspection at the creation may come last.
-    docker.offer_summary(inspected("web", json!({ "/State/Status": "created" })).summary());
-    assert!(docker.summaries()[0].details.is_running());
-    docker.summarize_exits_except(&[]);
-    assert!(!docker.summaries()[0].details.is_running() && docker.summaries()[0].networks.is_empty());
 }
 
 async fn read_until(stream: &mut TcpStream, words: &str) -> String {

@@ -122,27 +122,13 @@ impl EngineNames {
         self.described.send_modify(|described| described.link_aliases = aliases);
     }
 
-    /// Takes a container off a network. Both ids are Docker's.
-    pub(crate) fn disconnect(&self, container: &str, network: &str) {
-        self.described.send_modify(|described| {
-            let Some(mut container) = described.remove(container) else { return };
-            container.networks.retain(|joined| joined.id != network);
-            described.insert(container);
-        });
-    }
-
     pub(crate) fn forget(&self, container: &str) {
-        self.described.send_modify(|described| drop(described.remove(container)));
+        self.described.send_modify(|described| described.remove(container));
     }
 
     #[cfg(test)]
     pub(crate) async fn wait_until_described(&self, container: &str, is_described: bool) {
         let _ = self.described.subscribe().wait_for(|all| all.by_id.contains_key(container) == is_described).await;
-    }
-
-    /// Whether dockerd has neither described its containers since the daemon's start, nor been found to be away.
-    pub(crate) fn lacks_first_list(&self) -> bool {
-        !self.described.borrow().is_first_list_done
     }
 
     /// Says that the first list makes progress, so queries go on waiting for it. On a busy host with many containers,
@@ -329,8 +315,8 @@ impl DescribedContainers {
         self.by_id.insert(container.id.clone(), container);
     }
 
-    fn remove(&mut self, id: &str) -> Option<EngineContainer> {
-        let container = self.by_id.remove(id)?;
+    fn remove(&mut self, id: &str) {
+        let Some(container) = self.by_id.remove(id) else { return };
         for network in &container.networks {
             self.by_endpoint.remove(&network.endpoint);
             for name in &network.dns_names {
@@ -341,7 +327,6 @@ impl DescribedContainers {
                 }
             }
         }
-        Some(Arc::unwrap_or_clone(container))
     }
 
     /// The containers that have `name` on `network`.

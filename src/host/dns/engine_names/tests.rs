@@ -128,8 +128,8 @@ fn a_service_yields_its_names_only_to_a_container_outside_it() {
 fn the_cluster_answers_again_when_the_holder_or_dockerd_is_gone() {
     let changes: [fn(&EngineNames); 5] = [
         |names| names.forget("cloud-app"),
-        |names| names.disconnect("cloud-app", "cloud"),
-        |names| names.disconnect("front", "cloud"),
+        |names| names.describe(container("cloud-app", &[], &[])),
+        |names| names.describe(container("front", &["proxy"], &[])),
         |names| names.describe(container("cloud-app", &["cloud"], &["renamed"])),
         EngineNames::clear,
     ];

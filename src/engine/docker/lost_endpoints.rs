@@ -1,16 +1,18 @@
 //! Finds containers that run on without their interfaces. Just after its restart, Docker 28.5 can release the networks
 //! of a new task, fail to delete it from containerd, and keep it as running. Swarm then never replaces it.
 
+use std::sync::Arc;
+
 use super::ids::DockerNetworkId;
-use super::running_list::RunningContainer;
+use super::inspect::ContainerInspect;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 
 pub(super) fn lost_endpoint_problems(
-    listed: &[RunningContainer],
+    containers: &[Arc<ContainerInspect>],
     is_ours: impl Fn(&DockerNetworkId) -> bool,
 ) -> Vec<ActiveProblem> {
     let mut problems = Vec::new();
-    for container in listed.iter().filter(|container| container.state == "running") {
+    for container in containers.iter().filter(|container| container.state.status == "running") {
         let mut networks = container.network_settings.networks.iter();
         if let Some((network, _)) = networks.find(|(_, joined)| joined.endpoint.is_empty() && is_ours(&joined.network))
         {
@@ -25,6 +27,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::engine::docker::testing::listed;
 
     #[test]
     fn only_a_running_container_misses_its_endpoint() {
@@ -34,12 +37,11 @@ mod tests {
             ("/crashing", "restarting", "ours", ""),
             ("/bridged", "running", "other", ""),
         ];
-        let listed = cases.map(|(name, state, network, endpoint)| {
+        let containers = cases.map(|(name, state, network, endpoint)| {
             let networks = json!({ "blue": { "NetworkID": network, "EndpointID": endpoint } });
-            json!({ "Names": [name], "State": state, "NetworkSettings": { "Networks": networks } })
+            Arc::new(listed(json!({ "Names": [name], "State": state, "NetworkSettings": { "Networks": networks } })))
         });
-        let listed: Vec<RunningContainer> = serde_json::from_value(json!(listed)).unwrap();
-        let found = lost_endpoint_problems(&listed, |network| &**network == "ours");
+        let found = lost_endpoint_problems(&containers, |network| &**network == "ours");
         assert_eq!(found, [codes::container_unplugged("web.3", "blue")]);
     }
 }

@@ -2,19 +2,21 @@
 //! its links.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
 use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
 
-use super::ids::{self, DockerNetworkId};
-use super::inspect::{ContainerInspect, DockerEndpointSettings};
-use super::state::DockerDriver;
+use super::tracker::ContainerRecord;
+use crate::engine::docker::ids::{self, ContainerId, DockerNetworkId};
+use crate::engine::docker::inspect::{ContainerInspect, DockerEndpointSettings};
+use crate::engine::docker::state::DockerDriver;
 use crate::host::dns::{EngineContainer, JoinedNetwork};
 
 /// The networks on which Docker resolves no names.
 const PREDEFINED_NETWORKS: [&str; 3] = ["bridge", "host", "none"];
-/// Short, because all events wait meanwhile. A Swarm manager without a quorum takes 20 s to list its networks.
+/// Short, because queries may wait meanwhile. A Swarm manager without a quorum takes 20 s to list its networks.
 const NETWORK_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
@@ -26,20 +28,36 @@ struct ListedNetwork {
 }
 
 impl DockerDriver {
-    /// Describes a container to our resolver. Call this only in the order of dockerd's events: a description that
-    /// overtook the container's exit would keep its names for ever.
-    pub(super) async fn describe_to_resolver(&self, container: &ContainerInspect) {
-        self.learn_internal_networks(container).await;
-        self.describe_from_cache(container);
+    /// Gives our resolver the names that these containers have by then. It gets them all at once, and from the records,
+    /// so an update that comes late cannot bring back the names of a container that has exited.
+    pub(super) async fn update_names(&self, ids: &[ContainerId]) {
+        if ids.iter().filter_map(|id| self.for_resolver(id)).any(|(container, _)| self.lacks_network_kinds(&container))
+        {
+            self.list_internal_networks().await;
+        }
+
+        let names = self.control.engine_names();
+        for id in ids {
+            match self.for_resolver(id) {
+                Some((container, service)) => names.describe(self.resolver_view(&container, service)),
+                None => names.forget(id),
+            }
+        }
     }
 
-    /// As [`DockerDriver::describe_to_resolver`], but asks dockerd nothing. A network that is not known to be
-    /// internal is ranked as an ordinary one. At worst, Docker's resolver then answers a name that we have too.
-    pub(super) fn describe_from_cache(&self, container: &ContainerInspect) {
-        // A container that has exited, or waits for its restart, lists its networks without endpoints.
-        let mut joined: Vec<_> = container.network_settings.networks.iter().collect();
-        joined.retain(|(_, settings)| container.state.running && !settings.endpoint.is_empty());
+    /// A running container, and the service that it joins by its label.
+    fn for_resolver(&self, id: &ContainerId) -> Option<(Arc<ContainerInspect>, Option<String>)> {
+        let describe =
+            |record: &ContainerRecord| Some((record.description.clone()?, record.labelled_service().cloned()));
+        self.containers().record_for_resolver(id).and_then(describe)
+    }
 
+    /// A network that is not known to be internal is ranked as an ordinary one. At worst, Docker's resolver then
+    /// answers a name that we have too.
+    fn resolver_view(&self, container: &ContainerInspect, service: Option<String>) -> EngineContainer {
+        // A network that the container is leaving has no endpoint.
+        let mut joined: Vec<_> = container.network_settings.networks.iter().collect();
+        joined.retain(|(_, settings)| !settings.endpoint.is_empty());
         joined.order_by_key(|&(name, settings)| rank(name, settings, self.is_internal(&settings.network)));
 
         let mut networks = Vec::new();
@@ -57,17 +75,15 @@ impl DockerDriver {
             });
         }
 
-        let service = self.control.read_node(|node, _| {
-            let backend = networks.iter().find_map(|network| node.labelled_backend(&network.endpoint));
-            backend.map(|backend| backend.service.clone())
-        });
-        self.control.engine_names().describe(EngineContainer {
+        // Only an endpoint on our networks can be a backend.
+        let is_on_ours = container.networks().any(|id| self.find_network(id).is_some());
+        EngineContainer {
             id: container.id.to_string(),
-            name: container.name.trim_start_matches('/').to_owned(),
-            service,
+            name: container.name().to_owned(),
+            service: service.filter(|_| is_on_ours),
             compose_service: container.compose_service(),
             networks,
-        });
+        }
     }
 
     /// Whether a network is known to be internal: from dockerd's list, or else from the cluster's record.
@@ -77,14 +93,14 @@ impl DockerDriver {
         listed.unwrap_or_else(|| record().is_some_and(|record| record.internal))
     }
 
-    /// Finds out which of a container's networks are internal, if it runs both on ours and on Docker's own.
-    pub(super) async fn learn_internal_networks(&self, container: &ContainerInspect) {
+    /// Whether a container is both on our networks and on Docker's own, and it is unknown which of them are internal.
+    fn lacks_network_kinds(&self, container: &ContainerInspect) -> bool {
         let our_count = container.networks().filter(|id| self.find_network(id).is_some()).count();
-        let is_on_both = container.state.running && 0 < our_count && our_count < container.networks().count();
-        if !is_on_both || container.networks().all(|id| self.known().is_internal.contains_key(id)) {
-            return;
-        }
+        let is_on_both = 0 < our_count && our_count < container.networks().count();
+        is_on_both && !container.networks().all(|id| self.known().is_internal.contains_key(id))
+    }
 
+    async fn list_internal_networks(&self) {
         match self.api.with_timeout(NETWORK_LIST_TIMEOUT).get::<Vec<ListedNetwork>>("/networks").await {
             Ok(listed) => self.known().is_internal = listed.into_iter().map(|it| (it.id, it.internal)).into_map(),
             Err(e) => tracing::debug!("cannot list Docker's networks: {e}"),
@@ -106,7 +122,7 @@ fn dns_names(container: &ContainerInspect, network: &str, settings: &DockerEndpo
         return Vec::new();
     }
 
-    let name = container.name.trim_start_matches('/');
+    let name = container.name();
     let aliases = settings.aliases.iter().flatten().map(String::as_str);
     let mut names: Vec<&str> = aliases.collect();
     match &settings.names {

@@ -6,11 +6,12 @@ use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::balance::BackendHealth;
 
-use super::inspect::{ContainerInspect, ReportedHealth};
-use super::state::DockerDriver;
+use super::tracker::DescribedContainer;
+use crate::engine::docker::inspect::ReportedHealth;
+use crate::engine::docker::state::DockerDriver;
 
 /// The verdict of Docker's health check. While Docker has none, the `last` one stays.
-fn verdict(reported: ReportedHealth, last: Option<BackendHealth>) -> BackendHealth {
+pub(super) fn verdict(reported: ReportedHealth, last: Option<BackendHealth>) -> BackendHealth {
     match (reported, last) {
         (ReportedHealth::NotRunning, _) => BackendHealth::Draining,
         (ReportedHealth::Healthy, _) => BackendHealth::Ready,
@@ -33,12 +34,12 @@ fn last_health(node: &NodeState, endpoint: &Id) -> Option<BackendHealth> {
 
 impl DockerDriver {
     /// The state of a container's endpoint, if it is or becomes a backend.
-    pub(super) fn backend_health(&self, container: &ContainerInspect, endpoint: &Id) -> BackendHealth {
-        // dockerd reports a container that is shutting down like any other.
-        if self.known().stopping.contains(endpoint) {
+    pub(super) fn backend_health(&self, described: &DescribedContainer, endpoint: &Id) -> BackendHealth {
+        if described.is_stopping {
             return BackendHealth::Draining;
         }
 
+        let container = &described.container;
         self.control.read_node(|node, _| {
             let health = verdict(container.reported_health(), last_health(node, endpoint));
             // The clients of a sole backend are better off waiting for it than being refused.
@@ -47,13 +48,8 @@ impl DockerDriver {
         })
     }
 
-    /// Notes whether a container must be inspected again without an event. That of a paused backend depends on the
-    /// other backends. And after a pause, Docker sends no event when the checks fail: it says "unhealthy" already.
-    pub(super) fn poll_if_unsettled(&self, container: &ContainerInspect, endpoints: &[Id]) {
-        let is_unsettled = container.state.paused || container.reported_health() == ReportedHealth::Interrupted;
-        let is_backend = |endpoint| self.control.read_node(|node, _| last_health(node, endpoint).is_some());
-        let is_polled = is_unsettled && endpoints.iter().any(is_backend);
-        self.update_record(&container.id, |record| record.is_polled_backend = is_polled);
+    pub(super) fn is_backend(&self, endpoint: &Id) -> bool {
+        self.control.read_node(|node, _| last_health(node, endpoint).is_some())
     }
 }
 
@@ -62,6 +58,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::engine::docker::inspect::ContainerInspect;
 
     #[test]
     fn the_last_verdict_stays_until_a_check_has_decided() {

@@ -1,0 +1,120 @@
+//! Decides which of a container's labels count. Docker has started the container by then, so a wrong label cannot be
+//! refused: the container stays paused, and `status` says why.
+
+use vxmesh_controlplane::tables::{BACKEND_OF_LABEL, Id, SERVICE_LABEL};
+use vxmesh_datapath::core::limits::abridge::abridge;
+
+use super::tracker::{DescribedContainer, ImageLabels};
+use crate::daemon::endpoints::engine::description::ContainerLabels;
+use crate::daemon::monitor::problem::{ActiveProblem, codes};
+use crate::engine::docker::inspect::service_of_label;
+use crate::engine::docker::state::DockerDriver;
+use crate::engine::labels;
+use crate::engine::settings::{EngineSettings, SettingSource, pairs};
+
+/// Compose keeps a container whose file has not changed.
+const RECREATE: &str = "recreate the container, as with `docker compose up -d --force-recreate`";
+
+/// What the label `vxmesh.service` does to a container.
+pub(super) enum ServiceLabel {
+    /// The container has none, or is of a kind that never joins.
+    Unused,
+    Joins(String),
+    /// An image must not take a service's clients.
+    OfImage,
+    /// The label may be the image's.
+    ImageRemoved(String),
+}
+
+/// Fails if that depends on an image that cannot be read.
+pub(super) fn service_label(described: &DescribedContainer) -> Result<ServiceLabel, String> {
+    let Some(service) = service_of_label(&described.container.config.labels) else { return Ok(ServiceLabel::Unused) };
+    match &described.image {
+        ImageLabels::Inherited(keys) if keys.contains(SERVICE_LABEL) => Ok(ServiceLabel::OfImage),
+        ImageLabels::Inherited(_) => Ok(ServiceLabel::Joins(service.clone())),
+        _ if described.has_own_service_label => Ok(ServiceLabel::Joins(service.clone())),
+        ImageLabels::ImageRemoved => Ok(ServiceLabel::ImageRemoved(service.clone())),
+        ImageLabels::Unknown(why) => Err(why.clone()),
+    }
+}
+
+impl DockerDriver {
+    /// The labels, rules and rate for `endpoint`, a container's interface on `network`. If they are refused, or a label
+    /// is left out, also the problem for `status`.
+    pub(super) fn judge_labels(
+        &self,
+        described: &DescribedContainer,
+        service: &ServiceLabel,
+        network: &Id,
+        endpoint: &Id,
+    ) -> (ContainerLabels, Option<ActiveProblem>) {
+        self.accept_labels(described, service, network, endpoint).unwrap_or_else(|why| {
+            (ContainerLabels::Refused, Some(codes::labels_refused(described.container.name(), abridge(&why))))
+        })
+    }
+
+    /// As [`DockerDriver::judge_labels`], with a refusal as the error.
+    fn accept_labels(
+        &self,
+        described: &DescribedContainer,
+        service: &ServiceLabel,
+        network: &Id,
+        endpoint: &Id,
+    ) -> Result<(ContainerLabels, Option<ActiveProblem>), String> {
+        let name = described.container.name();
+        let mut accepted = described.container.config.labels.clone();
+        let mut problem = None;
+
+        // Docker mixes an image's labels with the user's, but only the user may widen a container's access.
+        for key in self.widening_labels_of_image(described, network)? {
+            accepted.remove(&key);
+            problem = Some(codes::label_of_image(name, abridge(&key)));
+        }
+
+        let EngineSettings { rules, rate } = EngineSettings::read(SettingSource::Label, pairs(&accepted))?;
+        accepted.remove(BACKEND_OF_LABEL);
+        match service {
+            ServiceLabel::Unused => {}
+            ServiceLabel::Joins(service) => drop(accepted.insert(BACKEND_OF_LABEL.to_owned(), service.clone())),
+            ServiceLabel::OfImage => problem = Some(codes::label_of_image(name, SERVICE_LABEL)),
+            ServiceLabel::ImageRemoved(service) if self.control.would_get_service_rules(endpoint, network, service) => {
+                return Err(format!(
+                    "its image was removed, so it cannot get the rules of service {service}: {RECREATE}"
+                ));
+            }
+            ServiceLabel::ImageRemoved(_) => problem = Some(codes::label_image_removed(name)),
+        }
+
+        // An endpoint has limited room for labels. Those left out matter only if some rule selects by label.
+        let (labels, left_out) = labels::of_endpoint(&accepted);
+        if let Some(key) = left_out.first()
+            && self.control.has_label_rules()
+        {
+            problem = Some(codes::labels_too_many(name, abridge(&format!("{key:?}"))));
+        }
+        Ok((ContainerLabels::Accepted { labels, rules, rate }, problem))
+    }
+
+    /// The keys of the `allow` labels that a container has from its image, and that would open the host or what the
+    /// rules of `network` close.
+    fn widening_labels_of_image(&self, described: &DescribedContainer, network: &Id) -> Result<Vec<String>, String> {
+        let labels = described.container.config.labels.iter();
+        let widening = labels.filter(|(key, value)| self.widens_access(key, value, network));
+        let mut widening: Vec<String> = widening.map(|(key, _)| key.clone()).collect();
+        let Some(first) = widening.first() else { return Ok(widening) };
+
+        match &described.image {
+            ImageLabels::Inherited(keys) => widening.retain(|key| keys.contains(key)),
+            ImageLabels::ImageRemoved => {
+                return Err(format!("its image was removed, so the label {first} may be the image's: {RECREATE}"));
+            }
+            ImageLabels::Unknown(why) => return Err(why.clone()),
+        }
+        Ok(widening)
+    }
+
+    /// Whether a label allows something that may be closed otherwise: the host, or what a network's rules close.
+    fn widens_access(&self, key: &str, value: &str, network: &Id) -> bool {
+        labels::is_allow(key) && (labels::opens_host(value) || self.control.network_has_rules(network))
+    }
+}

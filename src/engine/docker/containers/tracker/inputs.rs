@@ -1,0 +1,303 @@
+//! How each input changes the tracker. What concerns only one container is in [`super::record`].
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use vxmesh_controlplane::compact::CollectBTree;
+
+use super::list_schedule::ListSchedule;
+use super::messages::{Generation, Inspection, ListRequest, TrackerAction, TrackerInput};
+use super::record::ContainerRecord;
+use super::state::{CatchUp, Connection, ContainerTracker};
+use super::stored::ContainerKind;
+use crate::daemon::endpoints::engine::labels::StoredLabels;
+use crate::engine::docker::api::DockerApiError;
+use crate::engine::docker::containers::events::ContainerEvent;
+use crate::engine::docker::containers::list::ContainerSelection;
+use crate::engine::docker::ids::ContainerId;
+use crate::engine::docker::inspect::ContainerInspect;
+
+/// Longer than any request to dockerd may take.
+const REMOVAL_MEMORY: Duration = Duration::from_secs(120);
+const LIST_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Join lists the containers that are newer than one of these. If all are removed, it lists every container.
+const NEWEST_LISTED_COUNT: usize = 64;
+
+impl ContainerTracker {
+    pub(super) fn apply(&mut self, input: TrackerInput, now: Instant) {
+        match input {
+            TrackerInput::Restored => self.is_restored = true,
+            TrackerInput::Subscribed => self.on_subscription(now),
+            TrackerInput::ConnectionLost => self.on_lost_connection(),
+            TrackerInput::Tick => self.removed.retain(|_, at| now < *at + REMOVAL_MEMORY),
+            TrackerInput::Event(id, event) => self.on_event(&id, &event, now),
+
+            TrackerInput::Listed(request, listed) => self.on_list(&request, listed, now),
+            TrackerInput::Inspected(id, asked, inspection) => self.on_inspection(&id, asked, inspection, now),
+            TrackerInput::ImageRead(id, labels) => self.update(&id, |record| record.on_image(labels, now)),
+            TrackerInput::Drained(id) => self.update(&id, ContainerRecord::on_drained),
+            TrackerInput::Described(id, outcome) => self.update(&id, |record| record.on_described(outcome, now)),
+            TrackerInput::Stored { has_failed } => self.on_stored(has_failed, now),
+
+            TrackerInput::StoppedWithRules(ids) => self.on_stopped_with_rules(&ids),
+            TrackerInput::NotPlain(id) => self.update(&id, |record| {
+                if record.stored.kind != ContainerKind::Labelled {
+                    record.stored.kind = ContainerKind::Unknown;
+                }
+            }),
+            TrackerInput::Incomplete(id) => self.update(&id, |record| record.inspection.want_in_turn()),
+            TrackerInput::ListDoubted => self.outdate_lists(now),
+            TrackerInput::RestartFailed(id, problem) => self.update(&id, |record| record.restart_problem = problem),
+        }
+    }
+
+    /// Changes a container's record, if it has one, and notes whether that must be stored.
+    fn update(&mut self, id: &ContainerId, change: impl FnOnce(&mut ContainerRecord)) {
+        let Some(record) = self.records.get_mut(id) else { return };
+        let before = record.stored.to_stored(id);
+        change(record);
+        self.store.is_outdated |= record.stored.to_stored(id) != before;
+    }
+
+    /// Gives a container a record, unless it has one or has been removed.
+    fn add(&mut self, id: &ContainerId) {
+        if !self.removed.contains_key(id) && !self.records.contains_key(id) {
+            self.records.insert(id.clone(), ContainerRecord::default());
+        }
+    }
+
+    fn remove(&mut self, id: &ContainerId, now: Instant) {
+        self.removed.insert(id.clone(), now);
+        let Some(record) = self.records.remove(id) else { return };
+
+        self.store.is_outdated |= record.stored.to_stored(id) != StoredLabels::default();
+        self.has_changed = true;
+        if record.runs() || record.is_changed {
+            self.actions.push(TrackerAction::UpdateNames(vec![id.clone()]));
+        }
+        self.stop_awaiting(id, now);
+    }
+
+    fn outdate_lists(&mut self, now: Instant) {
+        if let Some(connection) = &mut self.connection {
+            connection.schedule.outdate_lists(now);
+        }
+    }
+
+    /// Lists what has happened without a subscription. A container that starts now appears in a list or in an event.
+    fn on_subscription(&mut self, now: Instant) {
+        let mut schedule = ListSchedule::default();
+        schedule.on_dockerd_start(now);
+
+        // Queries wait for the running containers, so those do not wait for thousands of stopped ones.
+        let running = self.list_request(ContainerSelection::Running, now);
+        self.actions.push(TrackerAction::List(running.clone()));
+        self.connection = Some(Connection {
+            generation: self.generation,
+            catch_up: CatchUp::AwaitingList,
+            fully_listed_at: None,
+            newest_listed: Vec::new(),
+            list_failure: None,
+            schedule,
+            asked_lists: vec![running],
+            next_round: now,
+            next_networks_poll: now,
+        });
+    }
+
+    /// The records stay, since the containers may go on running. Docker's resolver is gone, so its names go.
+    fn on_lost_connection(&mut self) {
+        self.actions.push(TrackerAction::ClearNames);
+        if self.connection.take().is_none() {
+            return;
+        }
+
+        // The next dockerd may have another image store, and with it containers that this one has lacked.
+        self.removed.clear();
+        for record in self.records.values_mut() {
+            record.on_lost_connection(self.generation);
+        }
+    }
+
+    fn on_event(&mut self, id: &ContainerId, event: &ContainerEvent, now: Instant) {
+        // No list follows these, because they would keep a host with a flapping container listing.
+        if !matches!(event, ContainerEvent::HealthChanged | ContainerEvent::Signalled(_)) {
+            self.outdate_lists(now);
+        }
+
+        match event {
+            // Only this event proves that the container will not be back, as it can with another image store.
+            ContainerEvent::Removed => {
+                self.rules_to_forget.push(id.clone());
+                return self.remove(id, now);
+            }
+            // Swarm also connects sandboxes that are no containers.
+            ContainerEvent::Connected | ContainerEvent::Disconnected(_) => {}
+            _ => self.add(id),
+        }
+
+        let generation = self.generation;
+        self.update(id, |record| record.on_event(event, generation, now));
+    }
+
+    fn on_list(&mut self, list: &ListRequest, answer: Result<Vec<ContainerInspect>, DockerApiError>, now: Instant) {
+        let Some(connection) = self.connection.as_mut().filter(|it| it.generation <= list.generation) else { return };
+        let is_own_request = connection.asked_lists.extract_if(.., |asked| asked == list).count() > 0;
+        let has_all_running = matches!(list.selection, ContainerSelection::All | ContainerSelection::Running);
+
+        let containers = match answer {
+            Ok(containers) => containers,
+            Err(e) => {
+                if is_own_request && has_all_running {
+                    connection.list_failure = Some(e);
+                    connection.next_round = now + LIST_RETRY_PAUSE;
+                }
+                return;
+            }
+        };
+
+        let listed: Vec<ContainerId> = containers.iter().map(|container| container.id.clone()).collect();
+        let running = containers.iter().filter(|container| container.runs()).map(|it| it.id.clone()).into_set();
+        if has_all_running {
+            self.begin_catch_up(&running, now);
+        }
+
+        let generation = self.generation;
+        for container in containers {
+            let id = container.id.clone();
+            self.add(&id);
+            self.update(&id, |record| record.on_listed(container, list, generation));
+        }
+
+        match list.selection {
+            ContainerSelection::All => self.on_all_containers(list, listed, now),
+            ContainerSelection::Running => self.note_missed_exits(list, &listed.into_iter().into_set()),
+            ContainerSelection::Ids(_) | ContainerSelection::CreatedAfter(_) => {}
+        }
+    }
+
+    /// After a subscription, has each `running` container inspected: a list does not show all that may have changed.
+    fn begin_catch_up(&mut self, running: &BTreeSet<ContainerId>, now: Instant) {
+        if self.connection.as_ref().is_none_or(|connection| connection.catch_up != CatchUp::AwaitingList) {
+            return;
+        }
+
+        let awaited = running.iter().filter(|id| !self.removed.contains_key(*id)).cloned().into_set();
+        for id in &awaited {
+            self.add(id);
+            self.update(id, |record| record.inspection.want_in_turn());
+        }
+        if let Some(connection) = &mut self.connection {
+            connection.catch_up = CatchUp::Inspecting { awaited, last_answer_at: now };
+        }
+    }
+
+    fn note_missed_exits(&mut self, list: &ListRequest, listed: &BTreeSet<ContainerId>) {
+        for (id, record) in &mut self.records {
+            if record.runs() && !listed.contains(id) && record.is_older_than(list) {
+                record.on_missed_exit(self.generation);
+            }
+        }
+    }
+
+    /// Drops the records of containers that a list of all lacks. `listed` has the newest first.
+    fn on_all_containers(&mut self, list: &ListRequest, listed: Vec<ContainerId>, now: Instant) {
+        let existing: BTreeSet<&ContainerId> = listed.iter().into_set();
+        let mut gone = self.ids_where(|record| record.is_older_than(list));
+        gone.retain(|id| !existing.contains(id));
+        for id in &gone {
+            self.remove(id, now);
+        }
+
+        // A stopped container may have been connected to another network while no daemon was listening.
+        if !self.has_all_containers() {
+            for record in self.records.values_mut() {
+                if record.description.as_ref().is_some_and(|container| container.needs_inspection_before_start()) {
+                    record.inspection.want_in_turn();
+                }
+            }
+            self.has_changed = true;
+            self.actions.push(TrackerAction::AnnounceReconnection);
+        }
+
+        if let Some(connection) = self.connection.as_mut().filter(|it| it.fully_listed_at < Some(list.asked_at)) {
+            connection.fully_listed_at = Some(list.asked_at);
+            connection.newest_listed = listed.into_iter().take(NEWEST_LISTED_COUNT).collect();
+        }
+        if let Some(connection) = &mut self.connection {
+            connection.list_failure = None;
+        }
+    }
+
+    fn on_inspection(
+        &mut self,
+        id: &ContainerId,
+        asked: Generation,
+        answer: Result<Inspection, DockerApiError>,
+        now: Instant,
+    ) {
+        // Even a stale answer has the links in time for a new container's first query, which its description is not.
+        if let Ok(inspection) = &answer {
+            self.expect_links(id, &inspection.container);
+        }
+
+        let Some(record) = self.records.get_mut(id) else { return };
+        if record.has_changed_since(asked) {
+            return record.inspection.on_stale_answer();
+        }
+
+        let generation = self.generation;
+        match answer {
+            Ok(inspection) => self.update(id, |record| record.on_inspection(inspection, generation, now)),
+            Err(DockerApiError::Refused(404, _)) => self.remove(id, now),
+            Err(e) => record.inspection.on_failure(e),
+        }
+        self.stop_awaiting(id, now);
+    }
+
+    /// A removed container's alias stays until the next container with links. It only delays a first query.
+    fn expect_links(&mut self, id: &ContainerId, container: &ContainerInspect) {
+        let Some(record) = self.records.get_mut(id) else { return };
+        let networks = container.network_settings.networks.values();
+        record.link_aliases = networks.flat_map(|settings| settings.link_targets().into_keys()).into_set();
+
+        if !record.link_aliases.is_empty() {
+            let all = self.records.values().flat_map(|record| record.link_aliases.iter().cloned()).into_set();
+            self.actions.push(TrackerAction::ExpectLinks(all));
+        }
+    }
+
+    /// dockerd has answered for a container, so the first names no longer wait for it.
+    fn stop_awaiting(&mut self, id: &ContainerId, now: Instant) {
+        if let Some(Connection { catch_up: CatchUp::Inspecting { awaited, last_answer_at }, .. }) = &mut self.connection
+            && awaited.remove(id)
+        {
+            *last_answer_at = now;
+        }
+    }
+
+    fn on_stored(&mut self, has_failed: bool, now: Instant) {
+        self.store.is_writing = false;
+        if has_failed {
+            self.store.retry_at = Some(now + self.store.backoff.fail());
+        } else {
+            self.store.backoff.reset();
+        }
+    }
+
+    /// Now the records tell of all restricted containers, so the inherited networks are no longer needed.
+    fn on_stopped_with_rules(&mut self, ids: &BTreeSet<ContainerId>) {
+        // If dockerd has gone down meanwhile, what is known must stay for its next start.
+        if !self.has_all_containers() {
+            return;
+        }
+
+        self.store.is_outdated |= !self.inherited_networks.is_empty();
+        self.inherited_networks.clear();
+        for (id, record) in &mut self.records {
+            let has_rules = ids.contains(id);
+            self.store.is_outdated |= record.stored.is_stopped_with_rules != has_rules;
+            record.stored.is_stopped_with_rules = has_rules;
+        }
+    }
+}
