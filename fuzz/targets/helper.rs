@@ -1,7 +1,7 @@
 //! What a compromised daemon sends its root helper: a request, or a call of Docker's API as `METHOD PATH BODY`.
 #![no_main]
 
-#[path = "../../src/engine/docker/allowed_calls.rs"]
+#[path = "../../src/engine/docker/privileged/allowed_calls.rs"]
 mod allowed_calls;
 #[path = "../../src/host/helper/protocol.rs"]
 #[allow(dead_code, reason = "the daemon and the helper, which are not compiled here, use the rest")]

@@ -8,7 +8,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 use vxmesh_datapath::core::policy::Labels;
 
-use super::podman_labels::{self, PluginKind};
+use super::podman;
+use super::podman::labels::PluginKind;
 use super::settings::EngineSettings;
 use crate::api::{self, Holder, Protocol, Sandbox};
 use crate::client::Client;
@@ -71,7 +72,7 @@ pub(super) fn attach(
 
     let EngineSettings { rules, rate } = settings;
     let mut request = api::AttachWithPolicy { labels, rules, rate, ..request.into() };
-    podman_labels::add(daemon, plugin, &mut request)?;
+    podman::labels::add(daemon, plugin, &mut request)?;
     Ok(daemon.attach_with_policy(&request)?)
 }
 

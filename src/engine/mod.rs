@@ -12,10 +12,6 @@ pub mod features;
 mod labels;
 pub mod netavark;
 pub mod podman;
-mod podman_command;
-mod podman_labels;
-pub(crate) mod podman_report;
-mod podman_watch;
 mod settings;
 pub mod steps;
 mod typos;
@@ -43,7 +39,7 @@ impl Engines for EngineServices {
     }
 
     fn start(&mut self, control: &Arc<Control>) -> Result<(), Error> {
-        tokio::spawn(podman_watch::run(control.clone()));
+        tokio::spawn(podman::watch::run(control.clone()));
         if let Some(docker) = &self.docker {
             docker.start();
             return Ok(());

@@ -7,7 +7,7 @@
 //! | `requests` | runs a request |
 //! | `adopted_files` | the resolv.conf files of other names that a daemon with root has written |
 //! | `engine::docker::helper` | dockerd's socket: a fixed list of calls, and the proxy of Docker's context |
-//! | `engine::podman_report` | two fixed commands of Podman, which read the labels of containers and pods |
+//! | `engine::podman::report` | two fixed commands of Podman, which read the labels of containers and pods |
 //!
 //! A refused request is an error for its caller. A malformed one proves the daemon broken or compromised, and ends both
 //! processes.

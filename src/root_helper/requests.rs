@@ -12,8 +12,8 @@ use vxmesh_controlplane::node::{NamespaceId, Sandbox};
 use vxmesh_datapath::workers::{self, tap};
 
 use super::adopted_files::AdoptedFiles;
-use crate::engine::docker::helper::DockerHelper;
-use crate::engine::podman_report;
+use crate::engine::docker::privileged::helper::DockerHelper;
+use crate::engine::podman;
 use crate::host::config::LogFormat;
 use crate::host::dns::{GatewayResolvConfs, container_files, etc_netns, nofollow, sk_lookup};
 use crate::host::helper::channel::HelperReply;
@@ -131,8 +131,8 @@ impl RootHelper {
             HelperRequest::OpenFlowLog { rotate } => self.open_flow_log(rotate),
             HelperRequest::Docker(request) => self.docker()?.answer(request),
             HelperRequest::DismissContext => HelperReply::of(context_process::dismiss(data_dir)?),
-            HelperRequest::PodmanMonitors => HelperReply::of(podman_report::monitors()?),
-            HelperRequest::InspectPodman(ids) => HelperReply::of(podman_report::inspect(ids)?),
+            HelperRequest::PodmanMonitors => HelperReply::of(podman::report::monitors()?),
+            HelperRequest::InspectPodman(ids) => HelperReply::of(podman::report::inspect(ids)?),
         }
     }
 

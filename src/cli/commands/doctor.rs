@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::api;
 use crate::cli::output::{self, FormatArg, row};
 use crate::client::{Client, path};
-use crate::engine::docker::user_chain;
+use crate::engine::docker::checks::user_chain;
 use crate::engine::features::{self, BrokenEngineFeature, Engine};
 use crate::host::Error;
 use crate::host::config::user_dirs::{config_of, is_users_socket};

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::engine::docker::relay;
+use crate::engine::docker::driver::relay;
 
 /// Relay dockerd's plug-in requests to the daemon
 ///

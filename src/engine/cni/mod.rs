@@ -31,7 +31,7 @@ use serde_json::Value;
 use self::error::CniError;
 use self::request::{CniCommand, CniConfig, CniEnv};
 use super::containers;
-use super::podman_labels::PluginKind;
+use super::podman::labels::PluginKind;
 use crate::api;
 use crate::client::Client;
 

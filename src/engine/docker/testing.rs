@@ -8,10 +8,10 @@ use axum::Router;
 use serde_json::Value;
 use vxmesh_controlplane::tables::NewNetwork;
 
+use super::containers::inspect::ContainerInspect;
 use super::containers::list::{ContainerSelection, ListedContainer};
 use super::containers::tracker::{TrackerAction, TrackerInput};
 use super::ids::DockerNetworkId;
-use super::inspect::ContainerInspect;
 use super::state::{DockerDriver, provide_network};
 
 pub(super) fn driver_with_dockerd(dir: &Path, dockerd: Router) -> Arc<DockerDriver> {

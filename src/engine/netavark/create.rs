@@ -11,7 +11,7 @@ use super::request::NetavarkNetwork;
 use crate::api::{self, NetworkCreate};
 use crate::client::Client;
 use crate::engine::dual_stack;
-use crate::engine::podman_labels::network_rules;
+use crate::engine::podman::labels::network_rules;
 use crate::engine::settings::bare_target;
 
 /// Returns the network that Podman asks for. Another host may have created it.

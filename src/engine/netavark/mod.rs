@@ -19,7 +19,8 @@ use vxmesh_datapath::core::limits::abridge::abridge;
 
 use self::request::{NetavarkExec, NetavarkNetwork};
 use super::containers;
-use super::podman_labels::{self, PluginKind};
+use super::podman;
+use super::podman::labels::PluginKind;
 use crate::api;
 use crate::client::Client;
 use crate::host::config::user_dirs::UserDirs;
@@ -61,7 +62,7 @@ fn run(arguments: &[&str], text: &str) -> anyhow::Result<Option<Value>> {
         }
         ["create"] => {
             let mut network: NetavarkNetwork = parse(text)?;
-            if podman_labels::is_called_through_socket() {
+            if podman::labels::is_called_through_socket() {
                 network.allow_for_docker_api();
             }
             let created = create::provide(&daemon_client()?, &network)?;

@@ -6,8 +6,8 @@ use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::balance::BackendHealth;
 
+use super::inspect::ReportedHealth;
 use super::tracker::DescribedContainer;
-use crate::engine::docker::inspect::ReportedHealth;
 use crate::engine::docker::state::DockerDriver;
 
 /// The verdict of Docker's health check. While Docker has none, the `last` one stays.
@@ -58,7 +58,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::engine::docker::inspect::ContainerInspect;
+    use crate::engine::docker::containers::inspect::ContainerInspect;
 
     #[test]
     fn the_last_verdict_stays_until_a_check_has_decided() {

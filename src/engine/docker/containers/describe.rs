@@ -3,12 +3,12 @@
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::limits::abridge::abridge;
 
+use super::inspect::DockerEndpointSettings;
 use super::labels::{ServiceLabel, service_label};
 use super::tracker::{DescribedContainer, DescriptionOutcome};
 use crate::daemon::endpoints::engine::description::{ContainerDescription, ContainerService, DescribeError};
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::engine::docker::ids::{self, ContainerId};
-use crate::engine::docker::inspect::DockerEndpointSettings;
 use crate::engine::docker::paths;
 use crate::engine::docker::state::DockerDriver;
 use crate::host::error::Error;

@@ -9,11 +9,11 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde_json::json;
 
+use super::inspect::has_settings;
 use crate::client::encode;
 use crate::engine::containers::nullable;
 use crate::engine::docker::api::{DockerApi, DockerApiError};
 use crate::engine::docker::ids::{ContainerId, DockerNetworkId};
-use crate::engine::docker::inspect::has_settings;
 
 /// In bytes.
 const MAX_DOCKER_EVENT_SIZE: usize = 1 << 20;

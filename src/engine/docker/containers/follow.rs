@@ -9,13 +9,13 @@ use serde::Deserialize;
 use tokio::time::timeout_at;
 
 use super::events::{ContainerEvent, DockerEvent, DockerEvents, DockerObjectKind};
+use super::inspect::ContainerConfig;
 use super::list::list_containers;
 use super::tracker::{Inspection, TrackerAction, TrackerInput};
 use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::daemon::monitor::supervisor::Job;
 use crate::engine::docker::api::DockerApiError;
 use crate::engine::docker::ids::ContainerId;
-use crate::engine::docker::inspect::ContainerConfig;
 use crate::engine::docker::state::DockerDriver;
 use crate::host::thread_pools::blocking;
 

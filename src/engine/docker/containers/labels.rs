@@ -4,10 +4,10 @@
 use vxmesh_controlplane::tables::{BACKEND_OF_LABEL, Id, SERVICE_LABEL};
 use vxmesh_datapath::core::limits::abridge::abridge;
 
+use super::inspect::service_of_label;
 use super::tracker::{DescribedContainer, ImageLabels};
 use crate::daemon::endpoints::engine::description::ContainerLabels;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
-use crate::engine::docker::inspect::service_of_label;
 use crate::engine::docker::state::DockerDriver;
 use crate::engine::labels;
 use crate::engine::settings::{EngineSettings, SettingSource, pairs};

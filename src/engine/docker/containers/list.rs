@@ -7,14 +7,14 @@ use serde::Deserialize;
 use serde_json::json;
 use vxmesh_controlplane::compact::CollectBTree;
 
+use super::inspect::{
+    ContainerConfig, ContainerHealth, ContainerHostConfig, ContainerInspect, ContainerNetworkSettings, ContainerState,
+    DockerPortBinding,
+};
 use crate::client::encode;
 use crate::engine::containers::nullable;
 use crate::engine::docker::api::{DockerApi, DockerApiError};
 use crate::engine::docker::ids::ContainerId;
-use crate::engine::docker::inspect::{
-    ContainerConfig, ContainerHealth, ContainerHostConfig, ContainerInspect, ContainerNetworkSettings, ContainerState,
-    DockerPortBinding,
-};
 
 /// With more ids, all containers are listed, since a URL has a limited length.
 const MAX_FILTERED_IDS: usize = 256;

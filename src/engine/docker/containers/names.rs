@@ -8,9 +8,9 @@ use std::time::Duration;
 use serde::Deserialize;
 use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
 
+use super::inspect::{ContainerInspect, DockerEndpointSettings};
 use super::tracker::ContainerRecord;
 use crate::engine::docker::ids::{self, ContainerId, DockerNetworkId};
-use crate::engine::docker::inspect::{ContainerInspect, DockerEndpointSettings};
 use crate::engine::docker::state::DockerDriver;
 use crate::host::dns::{EngineContainer, JoinedNetwork};
 
@@ -148,7 +148,7 @@ mod tests {
     use vxmesh_controlplane::tables::NewNetwork;
 
     use super::*;
-    use crate::engine::docker::inspect::SERVICE_ID_LABEL;
+    use crate::engine::docker::containers::inspect::SERVICE_ID_LABEL;
     use crate::engine::docker::state::provide_network;
     use crate::engine::docker::testing::{add_network, driver_with_dockerd};
     use crate::host::thread_pools::blocking;

@@ -7,6 +7,7 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
+//! | `context_socket` | the daemon's side: binds the socket, and starts or replaces the process |
 //! | `process` | follows the daemons that come and go, and decides when to end |
 //! | `router` | reads a client's requests, and chooses who gets each |
 //! | `exchange` | copies one request and its response |
@@ -16,6 +17,7 @@
 //! A daemon of another binary replaces the process, but the last release's daemon keeps it after a downgrade. So the
 //! process knows nothing of Docker's API: the daemon tells it the routes.
 
+pub(super) mod context_socket;
 mod exchange;
 pub(super) mod http;
 pub(crate) mod process;

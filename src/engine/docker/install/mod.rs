@@ -26,8 +26,9 @@ use serde_json::Value;
 use vxmesh_controlplane::cluster::secret::token::JoinToken;
 
 use self::dockerd::BlockingDockerApi;
+use super::checks::user_chain;
 use super::ids::SWARM_DRIVER;
-use super::{paths, user_chain};
+use super::paths;
 use crate::api;
 use crate::client::{Client, path};
 pub use crate::engine::steps::InstallSteps;

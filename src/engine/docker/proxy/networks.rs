@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::error::ProxyError;
 use super::fields::{at, remove_label, set_label};
 use crate::engine::docker::ids::{STANDALONE_DRIVER, SWARM_DRIVER};
-use crate::engine::docker::network_list::{COMPOSE_HASH_LABEL, MUST_MATCH_LABEL};
-use crate::engine::docker::network_settings::NetworkSettings;
+use crate::engine::docker::networks::network_list::{COMPOSE_HASH_LABEL, MUST_MATCH_LABEL};
+use crate::engine::docker::networks::network_settings::NetworkSettings;
 
 const OVERLAY_DRIVER: &str = "overlay";
 const DEFAULT_IPAM_DRIVER: &str = "default";

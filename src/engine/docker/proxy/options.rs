@@ -10,7 +10,7 @@ use vxmesh_controlplane::tables;
 
 use super::error::ProxyError;
 use crate::engine::docker::ids::SWARM_DRIVER;
-use crate::engine::docker::options::{check_auxiliary, check_family, check_ipv6_option, translate};
+use crate::engine::docker::networks::options::{check_auxiliary, check_family, check_ipv6_option, translate};
 use crate::engine::settings::{self, EngineSettings, SettingSource};
 
 /// Checks a network that is about to be created.

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::containers::{ContainerPortCache, FindContainerPorts};
 use super::dockerd::DockerdUpstream;
 use super::mounts::SocketMounts;
-use crate::engine::docker::network_settings::NetworkSettings;
+use crate::engine::docker::networks::network_settings::NetworkSettings;
 
 /// Returns [`NetworkSettings::refusal`].
 type CheckNetwork = dyn Fn(&NetworkSettings) -> Option<String> + Send + Sync;

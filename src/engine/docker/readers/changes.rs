@@ -13,7 +13,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use super::request::{EventFilter, action_name};
 use super::view::ReaderView;
 use crate::api::container_list::ContainerDetails;
-use crate::engine::docker::summary::ContainerSummary;
+use crate::engine::docker::containers::summary::ContainerSummary;
 
 /// The events for a subscriber that has `seen` one view, and now gets another. For a new subscriber, the running
 /// containers have just started.

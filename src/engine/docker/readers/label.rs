@@ -6,8 +6,8 @@ use std::sync::Arc;
 use vxmesh_datapath::core::limits::abridge::abridge;
 
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
+use crate::engine::docker::containers::summary::ContainerSummary;
 use crate::engine::docker::containers::tracker::ReaderLabel;
-use crate::engine::docker::summary::ContainerSummary;
 use crate::engine::settings::{READ_ONLY, READER_LABEL};
 
 /// Why a running container with the label gets no listener. `None` if it shares the namespace of one that `is_served`.

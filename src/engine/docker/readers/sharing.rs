@@ -16,9 +16,9 @@ use crate::api::container_list::{
     ContainerAnswer, ContainerList, ContainerQuery, MAX_CONTAINER_LIST_SIZE, SharedContainer,
 };
 use crate::daemon::Control;
-use crate::engine::docker::inspect::SERVICE_ID_LABEL;
+use crate::engine::docker::containers::inspect::SERVICE_ID_LABEL;
+use crate::engine::docker::containers::summary::ContainerSummary;
 use crate::engine::docker::state::DockerDriver;
-use crate::engine::docker::summary::ContainerSummary;
 
 /// A host that has not asked for so long has no reader any more.
 const SUBSCRIBER_LIFETIME: Duration = POLL_INTERVAL.saturating_mul(3);

@@ -18,10 +18,10 @@ use super::view::ReaderView;
 use super::{label, server};
 use crate::api::container_list::{ContainerAnswer, ContainerList, MAX_CONTAINER_LIST_SIZE};
 use crate::engine::docker::containers::events::ContainerEvent;
+use crate::engine::docker::containers::inspect::{ContainerInspect, SERVICE_ID_LABEL};
+use crate::engine::docker::containers::summary::ContainerSummary;
 use crate::engine::docker::containers::tracker::{ContainerTracker, ReaderLabel, TrackerInput};
 use crate::engine::docker::ids::{self, ContainerId, DockerNetworkId};
-use crate::engine::docker::inspect::{ContainerInspect, SERVICE_ID_LABEL};
-use crate::engine::docker::summary::ContainerSummary;
 use crate::engine::docker::testing::{self, driver_with_dockerd, perform_actions, tell_containers};
 
 const PROXY: Id = Id([1; 32]);

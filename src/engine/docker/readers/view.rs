@@ -12,8 +12,8 @@ use vxmesh_controlplane::tables::Protocol;
 
 use super::request::ListFilter;
 use crate::engine::containers::nullable;
+use crate::engine::docker::containers::summary::{ContainerSummary, find_by_id_or_name};
 use crate::engine::docker::ids::DockerNetworkId;
-use crate::engine::docker::summary::{ContainerSummary, find_by_id_or_name};
 
 /// Readers see this label on each container. It has the name of the container's host.
 const HOST_LABEL: &str = "vxmesh.host";
@@ -53,7 +53,7 @@ pub(super) struct NetworkSummary {
 
 impl ReaderView {
     pub(super) fn list(&self, filter: &ListFilter) -> Value {
-        self.containers.iter().filter(|container| passes(container, filter)).map(|it| list_item(it)).collect()
+        self.containers.iter().filter(|container| passes(container, filter)).map(list_item).collect()
     }
 
     pub(super) fn inspect(&self, named: &str) -> Option<Value> {

@@ -13,9 +13,9 @@ use super::stored::ContainerKind;
 use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::engine::docker::api::DockerApiError;
 use crate::engine::docker::containers::events::ContainerEvent;
+use crate::engine::docker::containers::inspect::ContainerInspect;
 use crate::engine::docker::containers::list::ContainerSelection;
 use crate::engine::docker::ids::ContainerId;
-use crate::engine::docker::inspect::ContainerInspect;
 
 /// Longer than any request to dockerd may take.
 const REMOVAL_MEMORY: Duration = Duration::from_secs(120);

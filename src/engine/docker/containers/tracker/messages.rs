@@ -10,9 +10,9 @@ use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::daemon::monitor::problem::ActiveProblem;
 use crate::engine::docker::api::DockerApiError;
 use crate::engine::docker::containers::events::ContainerEvent;
+use crate::engine::docker::containers::inspect::ContainerInspect;
 use crate::engine::docker::containers::list::ContainerSelection;
 use crate::engine::docker::ids::ContainerId;
-use crate::engine::docker::inspect::ContainerInspect;
 
 /// Counts the tracker's inputs. A record has the generation of its last change, and a question the one at which it was
 /// asked, so an answer is stale if the record's is greater.
@@ -101,11 +101,13 @@ pub(crate) struct Inspection {
 /// Whose networks a container is on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum NetworkMix {
+    /// None of ours.
     #[default]
-    NoneOfOurs,
-    /// Also if it is not sure which of them are ours.
-    SomeOfOurs,
-    OnlyOurs,
+    Foreign,
+    /// Some of ours, or it is not sure which.
+    Mixed,
+    /// Only ours.
+    Ours,
 }
 
 /// All that the cluster's description of a container is made from.

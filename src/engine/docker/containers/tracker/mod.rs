@@ -1,5 +1,5 @@
-//! The one owner of what the daemon knows of Docker's containers. It does no I/O, and has no clock: [`TrackerInput`]s go
-//! into [`ContainerTracker::step`], and [`TrackerAction`]s come out. `tests` drives it with a model of dockerd.
+//! The one owner of what the daemon knows of Docker's containers. It does no I/O, and has no clock: inputs go into
+//! [`ContainerTracker::step`], and actions come out. `tests` drives it with a model of dockerd.
 //!
 //! | module | what it has |
 //! | --- | --- |

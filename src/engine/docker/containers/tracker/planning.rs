@@ -159,7 +159,7 @@ impl ContainerTracker {
         for (id, record) in self.records.iter_mut().filter(|(_, record)| record.is_changed) {
             record.is_changed = false;
             self.has_changed = true;
-            if is_caught_up || !record.runs() || record.networks == NetworkMix::OnlyOurs {
+            if is_caught_up || !record.runs() || record.networks == NetworkMix::Ours {
                 changed.push(id.clone());
             }
         }

@@ -17,9 +17,9 @@ use super::stored::{ContainerKind, ReaderLabel, StoredFacts};
 use crate::daemon::monitor::problem::ActiveProblem;
 use crate::engine::docker::api::DockerApiError;
 use crate::engine::docker::containers::events::{ContainerEvent, signal_number};
+use crate::engine::docker::containers::inspect::{ContainerInspect, ReportedHealth, has_settings, service_of_label};
+use crate::engine::docker::containers::summary::ContainerSummary;
 use crate::engine::docker::ids::ContainerId;
-use crate::engine::docker::inspect::{ContainerInspect, ReportedHealth, has_settings, service_of_label};
-use crate::engine::docker::summary::ContainerSummary;
 use crate::engine::labels::is_allow;
 use crate::engine::settings::{READ_ONLY, READER_LABEL, SettingSource};
 
@@ -253,7 +253,7 @@ impl ContainerRecord {
         self.stored.set_networks(container.next_networks());
         self.stored.kind = if has_settings(&container.config.labels) || self.stored.kind == ContainerKind::Labelled {
             ContainerKind::Labelled
-        } else if container.has_plain_settings() && networks != NetworkMix::NoneOfOurs {
+        } else if container.has_plain_settings() && networks != NetworkMix::Foreign {
             ContainerKind::Plain { networks: container.network_settings.networks.keys().cloned().into_set() }
         } else {
             ContainerKind::Unknown

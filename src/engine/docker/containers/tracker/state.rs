@@ -13,10 +13,10 @@ use super::stored::{ContainerKind, facts_by_container};
 use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::daemon::monitor::supervisor::Backoff;
 use crate::engine::docker::api::DockerApiError;
+use crate::engine::docker::containers::inspect::{ContainerInspect, lists_network};
 use crate::engine::docker::containers::list::ContainerSelection;
+use crate::engine::docker::containers::summary::ContainerSummary;
 use crate::engine::docker::ids::{ContainerId, DockerNetworkId};
-use crate::engine::docker::inspect::{ContainerInspect, lists_network};
-use crate::engine::docker::summary::ContainerSummary;
 
 const STORE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 

@@ -77,7 +77,7 @@ impl ManualDockerd {
             json!({ "Id": "app", "Name": "/app", "State": running, "Config": config, "NetworkSettings": networks });
 
         let container = Arc::new(serde_json::from_value(container).unwrap());
-        let inspection = Inspection { container, networks: NetworkMix::OnlyOurs };
+        let inspection = Inspection { container, networks: NetworkMix::Ours };
         let asked = self.asked.take().expect("no inspection is under way");
         self.tell(TrackerInput::Inspected(app(), asked, Ok(inspection)));
     }
@@ -110,7 +110,10 @@ impl ManualDockerd {
 
     /// Returns whether one was under way.
     fn answer_poll(&mut self) -> bool {
-        let is_poll = |action: &TrackerAction| matches!(action, TrackerAction::List(request) if matches!(request.selection, ContainerSelection::Ids(_)));
+        let is_poll = |action: &TrackerAction| match action {
+            TrackerAction::List(request) => matches!(request.selection, ContainerSelection::Ids(_)),
+            _ => false,
+        };
         let Some(TrackerAction::List(request)) = self.actions.drain(..).find(is_poll) else { return false };
         self.tell(TrackerInput::Listed(request, Ok(Vec::new())));
         true

@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use crate::engine::docker::containers::inspect::{ContainerHealth, ContainerInspect, DockerEndpointSettings};
 use crate::engine::docker::containers::list::{ContainerSelection, ListedContainer};
 use crate::engine::docker::ids::{ContainerId, DockerNetworkId};
-use crate::engine::docker::inspect::{ContainerHealth, ContainerInspect, DockerEndpointSettings};
 
 pub(super) const OUR_NETWORKS: [&str; 2] = ["shop", "jobs"];
 /// One of Docker's own networks.

@@ -124,7 +124,7 @@ fn check(world: &World) {
 fn live(seed: u64) {
     let mut world = World::new(seed);
     // Without hidden faults, the daemon has seconds to follow and not a minute, so a locked neighbour would show.
-    let has_hidden_faults = seed % 3 != 0;
+    let has_hidden_faults = !seed.is_multiple_of(3);
 
     for _ in 0..OPERATIONS_PER_SEED {
         match world.below(30) {

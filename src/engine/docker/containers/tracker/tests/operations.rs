@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use super::dockerd::{BRIDGE_NETWORK, Container, Health, OUR_NETWORKS, Role, Shown, State};
 use super::world::{Endpoint, World};
-use crate::engine::docker::bridge::JoinFacts;
 use crate::engine::docker::containers::events::ContainerEvent;
+use crate::engine::docker::containers::inspect::{ContainerInspect, lists_network};
 use crate::engine::docker::containers::list::ContainerSelection;
 use crate::engine::docker::containers::tracker::TrackerInput;
+use crate::engine::docker::driver::bridge::JoinFacts;
 use crate::engine::docker::ids::{ContainerId, DockerNetworkId};
-use crate::engine::docker::inspect::{ContainerInspect, lists_network};
 
 const MAX_CONTAINERS: usize = 6;
 const SIGHUP: i32 = 1;

@@ -12,6 +12,7 @@ use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::engine::docker::api::DockerApiError;
 use crate::engine::docker::containers::backend_health::verdict;
 use crate::engine::docker::containers::events::ContainerEvent;
+use crate::engine::docker::containers::inspect::{ContainerInspect, has_settings, service_of_label};
 use crate::engine::docker::containers::list::ContainerSelection;
 use crate::engine::docker::containers::tracker::messages::Generation;
 use crate::engine::docker::containers::tracker::{
@@ -19,7 +20,6 @@ use crate::engine::docker::containers::tracker::{
     TrackerInput,
 };
 use crate::engine::docker::ids::ContainerId;
-use crate::engine::docker::inspect::{ContainerInspect, has_settings, service_of_label};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
@@ -387,6 +387,6 @@ fn is_write(action: &TrackerAction) -> bool {
 
 fn inspection(container: ContainerInspect) -> Inspection {
     let is_only_on_ours = container.network_settings.networks.keys().all(|name| OUR_NETWORKS.contains(&name.as_str()));
-    let networks = if is_only_on_ours { NetworkMix::OnlyOurs } else { NetworkMix::SomeOfOurs };
+    let networks = if is_only_on_ours { NetworkMix::Ours } else { NetworkMix::Mixed };
     Inspection { container: Arc::new(container), networks }
 }

@@ -1,0 +1,91 @@
+//! Docker's running containers, for the comparison of their labels with what is in force.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use vxmesh_controlplane::tables::SERVICE_LABEL;
+
+use crate::engine::declared::{self, ReportedContainer};
+use crate::engine::docker::containers::inspect::{ContainerInspect, SERVICE_ID_LABEL, is_one_off};
+use crate::engine::docker::ids;
+use crate::engine::docker::state::DockerDriver;
+use crate::engine::settings;
+use crate::host::thread_pools::blocking;
+
+impl ContainerInspect {
+    /// The container of `--network container:NAME`, or else this one.
+    fn network_owner<'a>(&'a self, all: &'a [Arc<ContainerInspect>]) -> &'a ContainerInspect {
+        let Some(named) = self.network_mode().strip_prefix("container:") else { return self };
+        let by_name = all.iter().find(|other| other.name() == named);
+        by_name.or_else(|| all.iter().find(|other| other.id.starts_with(named))).map_or(self, Arc::as_ref)
+    }
+
+    fn compared_labels(&self) -> BTreeMap<String, String> {
+        let mut labels = self.config.labels.clone();
+        labels.retain(|key, _| declared::is_compared(key));
+        // The job that serves readers reports why it cannot serve one.
+        labels.remove(settings::READER_LABEL);
+        // Swarm's leader reports these once for the service.
+        if self.config.labels.contains_key(SERVICE_ID_LABEL) {
+            labels.retain(|key, _| !settings::is_balancing_label(key));
+        }
+        // The user cannot keep a service's labels from `compose run`.
+        if is_one_off(&self.config.labels) {
+            labels.remove(SERVICE_LABEL);
+        }
+        labels
+    }
+}
+
+impl DockerDriver {
+    /// Those of the `running` containers that have labels of vxmesh, with their network interfaces (endpoints). The
+    /// caller compares what the labels ask for with what is in force, and reports differences.
+    pub(crate) async fn reported_containers(&self, running: &[Arc<ContainerInspect>]) -> Vec<ReportedContainer> {
+        let mut reported = Vec::new();
+
+        for container in running {
+            let labels = container.compared_labels();
+            if labels.is_empty() {
+                continue;
+            }
+            let mut described = self.report_of(container, labels, running);
+
+            // A container without an endpoint in Docker may still have one from vxmesh's `attach` command, which the
+            // caller finds by the network namespace.
+            if described.endpoints.is_empty() {
+                // Only a list has described it, because it is locked.
+                let pid = container.pid();
+                if pid == 0 {
+                    continue;
+                }
+                described.namespace = blocking(move || Ok(declared::namespace_of(pid))).await.ok().flatten();
+            }
+            reported.push(described);
+        }
+        reported
+    }
+
+    /// The report of `container`, one of `all` running containers, without its namespace.
+    fn report_of(
+        &self,
+        container: &ContainerInspect,
+        labels: BTreeMap<String, String>,
+        all: &[Arc<ContainerInspect>],
+    ) -> ReportedContainer {
+        // With `--network container:NAME`, the networks are those of that other container.
+        let owner = container.network_owner(all);
+        let networks = &owner.network_settings.networks;
+        let ours = networks.values().filter(|joined| self.find_network(&joined.network).is_some());
+        ReportedContainer {
+            id: container.id.to_string(),
+            name: container.name().to_owned(),
+            labels,
+            network_owner: owner.id.to_string(),
+            endpoints: ours.map(|joined| ids::endpoint(&joined.endpoint)).collect(),
+            // Started with `--network none`.
+            is_isolated: networks.contains_key("none"),
+            is_swarm_task: container.config.labels.contains_key(SERVICE_ID_LABEL),
+            ..ReportedContainer::default()
+        }
+    }
+}
