@@ -31,6 +31,7 @@ pub(crate) enum ContainerSelection {
     Ids(Vec<ContainerId>),
     /// dockerd refuses this if that container has been removed.
     CreatedAfter(ContainerId),
+    NeverStarted,
 }
 
 #[derive(Default, Deserialize)]
@@ -82,6 +83,7 @@ pub(crate) async fn list_containers(
         ContainerSelection::Ids(ids) if ids.len() <= MAX_FILTERED_IDS => filtered(json!({ "id": ids })),
         ContainerSelection::Ids(_) | ContainerSelection::All => "?all=1".to_owned(),
         ContainerSelection::CreatedAfter(id) => filtered(json!({ "since": [id] })),
+        ContainerSelection::NeverStarted => filtered(json!({ "status": ["created"] })),
     };
 
     let mut listed: Vec<ListedContainer> = api.get(&format!("/containers/json{query}")).await?;

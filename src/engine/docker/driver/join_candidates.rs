@@ -68,7 +68,7 @@ impl DockerDriver {
             containers.is_connected().then(|| containers.unlisted_containers())
         };
         if let Some(Err(DockerApiError::Refused(..))) = unlisted.map(|selection| self.list_for_join(selection)) {
-            _ = self.list_for_join(ContainerSelection::All);
+            _ = self.list_for_join(ContainerSelection::NeverStarted);
         }
     }
 

@@ -102,16 +102,16 @@ impl DockerDriver {
             || docker_ids.any(|(docker_id, _)| may_have_any_name || lists_network(networks, docker_id, name))
     }
 
-    /// Whose networks a container is on. One that has never run has only their names, and not their ids.
+    /// Whether a container is on our networks, on Docker's own, or on both.
     pub(crate) fn network_mix(&self, container: &ContainerInspect) -> NetworkMix {
-        let networks: BTreeSet<String> = container.network_settings.networks.keys().cloned().into_set();
-        if !self.control.all_networks().iter().any(|network| self.may_be_among(network, &networks)) {
-            NetworkMix::Foreign
-        } else if container.networks().all(|id| self.find_network(id).is_some()) {
-            NetworkMix::Ours
-        } else {
-            NetworkMix::Mixed
+        // Compare the names, because a container that has never run lacks its networks' ids.
+        let names: BTreeSet<String> = container.network_settings.networks.keys().cloned().into_set();
+        if !self.control.all_networks().iter().any(|network| self.may_be_among(network, &names)) {
+            return NetworkMix::Foreign;
         }
+
+        let foreign = container.networks().filter(|id| self.find_network(id).is_none()).cloned().into_set();
+        if foreign.is_empty() { NetworkMix::Ours } else { NetworkMix::Mixed { foreign } }
     }
 
     /// A container that Join could not tell from a neighbour with settings gets no bridge. If it turns out to be plain,

@@ -20,7 +20,7 @@ use crate::engine::docker::ids::ContainerId;
 /// Longer than any request to dockerd may take.
 const REMOVAL_MEMORY: Duration = Duration::from_secs(120);
 const LIST_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Join lists the containers that are newer than one of these. If all are removed, it lists every container.
+/// Join lists the containers that are newer than one of these. If all are removed, it lists those never started.
 const NEWEST_LISTED_COUNT: usize = 64;
 
 impl ContainerTracker {
@@ -47,7 +47,7 @@ impl ContainerTracker {
             }),
             TrackerInput::Incomplete(id) => self.update(&id, |record| record.inspection.want_in_turn()),
             TrackerInput::ListDoubted => self.outdate_lists(now),
-            TrackerInput::RestartFailed(id, problem) => self.update(&id, |record| record.restart_problem = problem),
+            TrackerInput::RestartFailed(id, problem) => self.update(&id, |record| record.on_restart_failure(problem)),
         }
     }
 
@@ -172,7 +172,7 @@ impl ContainerTracker {
         match list.selection {
             ContainerSelection::All => self.on_all_containers(list, listed, now),
             ContainerSelection::Running => self.note_missed_exits(list, &listed.into_iter().into_set()),
-            ContainerSelection::Ids(_) | ContainerSelection::CreatedAfter(_) => {}
+            ContainerSelection::Ids(_) | ContainerSelection::CreatedAfter(_) | ContainerSelection::NeverStarted => {}
         }
     }
 
@@ -249,7 +249,7 @@ impl ContainerTracker {
         let generation = self.generation;
         match answer {
             Ok(inspection) => self.update(id, |record| record.on_inspection(inspection, generation, now)),
-            Err(DockerApiError::Refused(404, _)) => self.remove(id, now),
+            // Even 404 is no proof of a removal: Docker 20.10 lists a new container before it can inspect it.
             Err(e) => record.inspection.on_failure(e),
         }
         self.stop_awaiting(id, now);
@@ -273,6 +273,8 @@ impl ContainerTracker {
             && awaited.remove(id)
         {
             *last_answer_at = now;
+            // The resolver has lost its names with the last connection, also if nothing has changed.
+            self.update(id, |record| record.is_changed = true);
         }
     }
 

@@ -73,9 +73,11 @@ impl InspectionSchedule {
         self.wanted.max(is_due.then_some(Urgency::InTurn)).filter(|_| !self.is_asked())
     }
 
-    /// A timeout is no error: the container is locked.
+    /// The error of the last inspection. A timeout is none, since the container is only locked. Nor is 404, since it is
+    /// being created or removed.
     pub(super) fn error(&self) -> Option<&DockerApiError> {
-        self.failure.as_ref().map(|(error, _)| error).filter(|error| !matches!(error, DockerApiError::Away(..)))
+        let error = self.failure.as_ref().map(|(error, _)| error);
+        error.filter(|error| !matches!(error, DockerApiError::Away(..) | DockerApiError::Refused(404, _)))
     }
 
     /// Whether a change still awaits its inspection. It is true once for each change.

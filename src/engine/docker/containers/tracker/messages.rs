@@ -12,7 +12,7 @@ use crate::engine::docker::api::DockerApiError;
 use crate::engine::docker::containers::events::ContainerEvent;
 use crate::engine::docker::containers::inspect::ContainerInspect;
 use crate::engine::docker::containers::list::ContainerSelection;
-use crate::engine::docker::ids::ContainerId;
+use crate::engine::docker::ids::{ContainerId, DockerNetworkId};
 
 /// Counts the tracker's inputs. A record has the generation of its last change, and a question the one at which it was
 /// asked, so an answer is stale if the record's is greater.
@@ -99,13 +99,13 @@ pub(crate) struct Inspection {
 }
 
 /// Whose networks a container is on.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum NetworkMix {
     /// None of ours.
     #[default]
     Foreign,
-    /// Some of ours, or it is not sure which.
-    Mixed,
+    /// Some of ours, and the `foreign` ones. Before its first start, ours count as foreign too.
+    Mixed { foreign: BTreeSet<DockerNetworkId> },
     /// Only ours.
     Ours,
 }

@@ -15,7 +15,7 @@
 //! - A list neither removes, revives nor changes a record that has a later event.
 //! - A list that differs from a record causes an inspection. Lists come at least once a minute.
 //! - Only an inspection is written to the cluster, and each container's writes stay in order.
-//! - Nothing waits for another container, except that the resolver gets the first names together.
+//! - Nothing waits for another container, except that the resolver gets the first names of a bridge together.
 
 mod inputs;
 mod inspection_schedule;

@@ -1,5 +1,6 @@
 //! The actions that the tracker's state calls for. Each step plans all of them, so no input has to remember one.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::inspection_schedule::Urgency;
@@ -7,6 +8,7 @@ use super::messages::{NetworkMix, TrackerAction};
 use super::record::ContainerRecord;
 use super::state::{CatchUp, Connection, ContainerTracker};
 use crate::engine::docker::containers::list::ContainerSelection;
+use crate::engine::docker::ids::ContainerId;
 
 /// How often the tracker checks whether a list of all containers is due.
 const LIST_ROUND_INTERVAL: Duration = Duration::from_secs(5);
@@ -149,19 +151,14 @@ impl ContainerTracker {
         }
     }
 
-    /// Tells the resolver of the changed containers.
-    ///
-    /// After a subscription, those on Docker's own networks are held back until all are inspected. A description ends
-    /// a client's wait, and if the `app` on its bridge were still unknown, it would get another project's `app`.
+    /// Tells the resolver of the changed containers, except for those that it must not know yet.
     fn plan_names(&mut self, now: Instant) {
-        let is_caught_up = self.connection.as_ref().is_some_and(|connection| connection.catch_up == CatchUp::Done);
+        let held = self.held_from_resolver();
         let mut changed = Vec::new();
-        for (id, record) in self.records.iter_mut().filter(|(_, record)| record.is_changed) {
+        for (id, record) in self.records.iter_mut().filter(|(id, record)| record.is_changed && !held.contains(*id)) {
             record.is_changed = false;
             self.has_changed = true;
-            if is_caught_up || !record.runs() || record.networks == NetworkMix::Ours {
-                changed.push(id.clone());
-            }
+            changed.push(id.clone());
         }
         if !changed.is_empty() {
             self.actions.push(TrackerAction::UpdateNames(changed));
@@ -173,6 +170,33 @@ impl ContainerTracker {
             self.has_changed = true;
             self.actions.push(TrackerAction::CompleteNames(self.ids_where(ContainerRecord::runs)));
         }
+    }
+
+    /// The running containers that the resolver must not know yet, just after a subscription.
+    ///
+    /// A client's queries wait until the resolver knows it. If it is also on a bridge, its neighbours there must be
+    /// known first: without the bridge's `app`, it would get another project's `app`.
+    fn held_from_resolver(&self) -> BTreeSet<ContainerId> {
+        let Some(Connection { catch_up: CatchUp::Inspecting { awaited, .. }, .. }) = &self.connection else {
+            return BTreeSet::new();
+        };
+
+        let mut clients = Vec::new();
+        let mut bridges = BTreeSet::new();
+        for (id, record) in self.records.iter().filter(|(_, record)| record.runs()) {
+            if let NetworkMix::Mixed { foreign } = &record.networks {
+                clients.push(id.clone());
+                bridges.extend(foreign);
+            }
+        }
+
+        let mut uninspected = awaited.iter().filter_map(|id| self.records.get(id)?.description.as_ref());
+        let lacks_neighbour = uninspected.any(|container| container.networks().any(|id| bridges.contains(id)));
+        let mut held = awaited.clone();
+        if lacks_neighbour {
+            held.extend(clients);
+        }
+        held
     }
 }
 

@@ -253,7 +253,7 @@ impl ContainerRecord {
         self.stored.set_networks(container.next_networks());
         self.stored.kind = if has_settings(&container.config.labels) || self.stored.kind == ContainerKind::Labelled {
             ContainerKind::Labelled
-        } else if container.has_plain_settings() && networks != NetworkMix::Foreign {
+        } else if container.has_plain_settings() && self.networks != NetworkMix::Foreign {
             ContainerKind::Plain { networks: container.network_settings.networks.keys().cloned().into_set() }
         } else {
             ContainerKind::Unknown
@@ -307,6 +307,12 @@ impl ContainerRecord {
             let is_ours = |key: &String| key == SERVICE_LABEL || SettingSource::Label.setting(key).is_some();
             self.stored.image_labels = Some(inherited.map(|(key, _)| key.clone()).filter(is_ours).into_set());
         }
+    }
+
+    /// Keeps why the container stays stopped, unless somebody else has started it meanwhile.
+    pub(super) fn on_restart_failure(&mut self, problem: Option<ActiveProblem>) {
+        let is_started = self.description.as_ref().is_some_and(|container| container.state.running);
+        self.restart_problem = problem.filter(|_| !is_started);
     }
 
     pub(super) fn on_drained(&mut self) {
@@ -394,11 +400,15 @@ impl ContainerRecord {
             return;
         }
 
+        // A stop signal concerns only the process that has got it, and the events of a restart may be lost.
+        let old_pid = self.description.as_ref().map(|old| old.pid()).filter(|pid| *pid != 0);
+        if old_pid.is_some_and(|pid| pid != container.pid()) {
+            self.shutdown = Shutdown::NotRequested;
+        }
+
         // With `live-restore`, a new dockerd calls each container "starting" until its next check.
         let mut summary = container.summary();
-        let is_same_process =
-            self.description.as_ref().is_some_and(|old| old.pid() != 0 && old.pid() == container.pid());
-        if let Some(old) = self.summary.as_ref().filter(|_| is_same_process)
+        if let Some(old) = self.summary.as_ref().filter(|_| old_pid == Some(container.pid()))
             && container.health_status() == Some("starting")
         {
             Arc::make_mut(&mut summary.details).health.clone_from(&old.details.health);

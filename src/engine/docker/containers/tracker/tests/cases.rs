@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::daemon::endpoints::engine::labels::StoredLabels;
+use crate::engine::docker::api::DockerApiError;
 use crate::engine::docker::containers::events::ContainerEvent;
 use crate::engine::docker::containers::list::ContainerSelection;
 use crate::engine::docker::containers::tracker::messages::Generation;
@@ -16,6 +17,7 @@ use crate::engine::docker::containers::tracker::{
 use crate::engine::docker::ids::{ContainerId, DockerNetworkId};
 use crate::engine::docker::testing::listed;
 
+const SIGTERM: i32 = 15;
 const SIGWINCH: i32 = 28;
 
 /// A tracker whose dockerd has one container, `app`, and answers only when the test says so.
@@ -233,4 +235,54 @@ fn a_backend_is_described_only_once_its_image_is_read() {
 
     dockerd.tell(TrackerInput::ImageRead(app(), Ok(Some(BTreeMap::new()))));
     assert_eq!(dockerd.writes(), ["describe"]);
+}
+
+#[test]
+fn a_container_that_is_listed_before_it_can_be_inspected_keeps_its_record() {
+    let mut dockerd = ManualDockerd::new();
+    dockerd.list([entry("created", "shop", json!({ "vxmesh.deny": "any" }))]);
+
+    let missing = DockerApiError::Refused(404, "no such container".to_owned());
+    let asked = dockerd.asked.take().unwrap();
+    dockerd.tell(TrackerInput::Inspected(app(), asked, Err(missing)));
+
+    assert_eq!(dockerd.tracker.labelled_ids(), [app()]);
+}
+
+#[test]
+fn a_drain_ends_with_its_process_although_the_events_of_the_restart_are_lost() {
+    let config = json!({ "StopTimeout": 300 });
+    let mut dockerd = ManualDockerd::new();
+    dockerd.event(ContainerEvent::Started);
+    dockerd.inspected(json!({}), config.clone());
+    dockerd.event(ContainerEvent::Signalled(SIGTERM));
+    assert_eq!(dockerd.writes(), ["describe", "drain"]);
+
+    dockerd.event(ContainerEvent::HealthChanged);
+    dockerd.inspected(json!({ "Pid": 8 }), config);
+
+    assert_eq!(dockerd.writes(), ["describe"]);
+}
+
+#[test]
+fn the_first_names_of_a_client_wait_only_for_a_locked_container_on_its_bridge() {
+    for (network_of_locked, waits) in [("cloud", true), ("bridge", false)] {
+        let on = |id: &str, network: &str| {
+            let networks = json!({ "Networks": { network: { "NetworkID": network, "EndpointID": id } } });
+            json!({ "Id": id, "State": "running", "NetworkSettings": networks })
+        };
+        let mut dockerd = ManualDockerd::new();
+        dockerd.tell(TrackerInput::ConnectionLost);
+        dockerd.tell(TrackerInput::Subscribed);
+        dockerd.list([on("app", "cloud"), on("locked", network_of_locked)]);
+
+        let networks = NetworkMix::Mixed { foreign: [DockerNetworkId::new("cloud")].into() };
+        let inspection = Inspection { container: Arc::new(listed(on("app", "cloud"))), networks };
+        let asked = dockerd.asked.take().unwrap();
+        dockerd.tell(TrackerInput::Inspected(app(), asked, Ok(inspection)));
+
+        let is_told =
+            |action: &TrackerAction| matches!(action, TrackerAction::UpdateNames(ids) if ids.contains(&app()));
+        assert_eq!(dockerd.actions.iter().any(is_told), !waits, "{network_of_locked}");
+    }
 }

@@ -191,6 +191,9 @@ impl Dockerd {
             ContainerSelection::Ids(ids) => {
                 newest_first.filter(|it| ids.contains(&it.id)).map(Container::list_entry).collect()
             }
+            ContainerSelection::NeverStarted => {
+                newest_first.filter(|it| it.replica.state == State::Created).map(Container::list_entry).collect()
+            }
             ContainerSelection::CreatedAfter(id) => {
                 self.find(id)?;
                 newest_first.take_while(|it| it.id != *id).map(Container::list_entry).collect()

@@ -206,7 +206,7 @@ impl World {
         let id = DockerNetworkId::new(network);
         if self.tracker.as_ref().unwrap().is_connected() {
             let unlisted = self.tracker.as_ref().unwrap().unlisted_containers();
-            self.list_for_join(unlisted).or_else(|| self.list_for_join(ContainerSelection::All));
+            self.list_for_join(unlisted).or_else(|| self.list_for_join(ContainerSelection::NeverStarted));
         }
 
         let tracker = self.tracker.as_ref().unwrap();

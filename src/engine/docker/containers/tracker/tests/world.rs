@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use vxmesh_datapath::core::balance::BackendHealth;
 
-use super::dockerd::{Dockerd, OUR_NETWORKS};
+use super::dockerd::{BRIDGE_NETWORK, Dockerd, OUR_NETWORKS};
 use crate::daemon::endpoints::engine::labels::StoredLabels;
 use crate::engine::docker::api::DockerApiError;
 use crate::engine::docker::containers::backend_health::verdict;
@@ -19,7 +19,7 @@ use crate::engine::docker::containers::tracker::{
     ContainerTracker, DescribedContainer, DescriptionOutcome, ImageLabels, Inspection, NetworkMix, TrackerAction,
     TrackerInput,
 };
-use crate::engine::docker::ids::ContainerId;
+use crate::engine::docker::ids::{ContainerId, DockerNetworkId};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
@@ -387,6 +387,10 @@ fn is_write(action: &TrackerAction) -> bool {
 
 fn inspection(container: ContainerInspect) -> Inspection {
     let is_only_on_ours = container.network_settings.networks.keys().all(|name| OUR_NETWORKS.contains(&name.as_str()));
-    let networks = if is_only_on_ours { NetworkMix::Ours } else { NetworkMix::Mixed };
+    let networks = if is_only_on_ours {
+        NetworkMix::Ours
+    } else {
+        NetworkMix::Mixed { foreign: [DockerNetworkId::new(BRIDGE_NETWORK)].into() }
+    };
     Inspection { container: Arc::new(container), networks }
 }
