@@ -28,7 +28,7 @@ pub(super) struct ProblemConfirmation {
 }
 
 impl ProblemConfirmation {
-    /// Takes all that a round has `found`, and returns what the last round has found too.
+    /// Takes all that this round has `found`, and returns the findings that the previous round had too.
     pub(super) fn confirm<T: Finding>(&mut self, mut found: Vec<T>) -> Vec<T> {
         let current = found.iter().map(Finding::key).into_set();
         self.has_unconfirmed = !current.is_subset(&self.previous);

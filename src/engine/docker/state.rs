@@ -181,6 +181,7 @@ impl DockerDriver {
         self.tracker_stepped.notify_one();
     }
 
+    /// Takes the tracker's queued actions, which the caller must then perform.
     pub(super) fn take_actions(&self) -> Vec<TrackerAction> {
         std::mem::take(&mut self.actions.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -216,7 +216,8 @@ fn mark_applied(
     Ok(given)
 }
 
-/// Publishes `endpoint` with the names and the service that the engine has `told`, and with `given`.
+/// Publishes `endpoint` with the names and the service that the engine has `told`, and with the `given` labels and
+/// rules.
 fn publish_described(
     node: &mut NodeState,
     now: Now,

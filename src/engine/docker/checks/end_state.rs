@@ -95,8 +95,8 @@ fn report(differences: Vec<Difference>, has_other_hosts: bool) -> EndStateReport
 }
 
 impl DockerDriver {
-    /// Completes the endpoints of a running container, and returns what they still lack. It is judged only if its
-    /// record is up to date: it may have exited since, or be locked.
+    /// Repairs the endpoints of a running container, and returns what they still lack. Returns nothing while its record
+    /// is out of date, because the container may have exited since, or may only be locked.
     async fn repair_container(&self, container: &ContainerInspect) -> Vec<Difference> {
         let mut found = Vec::new();
         for (network, joined) in &container.network_settings.networks {

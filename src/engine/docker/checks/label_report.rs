@@ -65,7 +65,8 @@ impl DockerDriver {
         reported
     }
 
-    /// The report of `container`, one of `all` running containers, without its namespace.
+    /// Describes `container` for the comparison of its `labels`, except for its namespace. `all` has the running
+    /// containers, among which it may share another's network.
     fn report_of(
         &self,
         container: &ContainerInspect,

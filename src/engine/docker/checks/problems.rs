@@ -173,7 +173,8 @@ impl DockerDriver {
         Ok(problems)
     }
 
-    /// The containers on our networks that dockerd fails to describe, and the endpoints that still wait for that.
+    /// The problems of the containers on our networks whose inspection fails, and of the endpoints that are still
+    /// paused because their container's labels have not come.
     fn undescribed_containers(&self) -> Vec<ActiveProblem> {
         let mut paused = self.control.paused_endpoints();
         // A container that is still starting misses no network, however long a volume takes to mount.
@@ -184,7 +185,7 @@ impl DockerDriver {
             // These are paused for a reason that is reported already.
             paused.retain(|endpoint, _| !record.label_problems.contains_key(endpoint));
             if let Some(error) = record.inspection_error().filter(|_| record.runs()) {
-                unreadable.extend(record.description.clone().map(|container| (container, error.clone())));
+                unreadable.extend(record.last_seen.clone().map(|container| (container, error.clone())));
             }
         }
         unreadable.retain(|(container, _)| self.network_mix(container) != NetworkMix::Foreign);

@@ -48,6 +48,7 @@ impl DockerDriver {
         })
     }
 
+    /// Whether an endpoint is a task of Swarm, or has joined a service by its label.
     pub(super) fn is_backend(&self, endpoint: &Id) -> bool {
         self.control.read_node(|node, _| last_health(node, endpoint).is_some())
     }

@@ -84,7 +84,8 @@ pub(crate) enum ContainerEvent {
 }
 
 impl DockerEvent {
-    /// The container that the event is about, if any. For a network, that is the one that it has gained or lost.
+    /// The container that the event is about, and what has happened to it. `None` for other events. A network's event
+    /// is about the container that was connected or disconnected.
     pub(crate) fn of_container(&self) -> Option<(ContainerId, ContainerEvent)> {
         use DockerObjectKind::{Container, Network};
 
@@ -113,7 +114,7 @@ pub(crate) struct DockerEvents {
 }
 
 impl DockerEvents {
-    /// A dockerd that is starting accepts the request, but answers only after it has started its containers.
+    /// Opens the stream. If dockerd is starting, this waits until it has started its containers.
     pub(crate) async fn subscribe(api: &DockerApi) -> Result<DockerEvents, DockerApiError> {
         let filters = json!({ "type": ["container", "network", "service"], "event": SUBSCRIBED_ACTIONS });
         let path = format!("/events?filters={}", encode(&filters.to_string()));

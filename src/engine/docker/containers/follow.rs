@@ -56,7 +56,7 @@ impl DockerDriver {
         Ok(())
     }
 
-    /// Gives the tracker an event of a container, and wakes the jobs for networks and services if it concerns them.
+    /// Passes a container's event to the tracker. The event of a network or a service wakes the jobs that follow those.
     fn pass_on(&self, event: &DockerEvent) {
         let of_container = event.of_container();
         match (event.kind, &of_container) {
@@ -145,6 +145,7 @@ impl DockerDriver {
         }
     }
 
+    /// Inspects a container, and adds whether it is on our networks, which the tracker cannot look up itself.
     async fn inspect_for_tracker(&self, id: &ContainerId) -> Result<Inspection, DockerApiError> {
         let container =
             self.inspect(id).await.inspect_err(|e| tracing::debug!("cannot inspect container {id:.12}: {e}"))?;
@@ -157,6 +158,7 @@ impl DockerDriver {
         Ok(image.map(|image| image.config.map(|config| config.labels).unwrap_or_default()))
     }
 
+    /// Writes what the next daemon must know of the containers to the disk, and tells the tracker when that is done.
     async fn store_labels(&self, labels: StoredLabels) {
         let control = self.control.clone();
         let stored = blocking(move || control.replace_stored_labels(labels)).await;

@@ -219,6 +219,7 @@ pub(crate) fn lists_network(networks: &BTreeSet<String>, id: &DockerNetworkId, n
 }
 
 impl DockerEndpointSettings {
+    /// Clears the endpoint's id and addresses, as dockerd does when a container leaves the network.
     fn drop_endpoint(&mut self) {
         self.endpoint.clear();
         self.ipv4.clear();
@@ -266,7 +267,8 @@ impl ContainerInspect {
         self.state.status == "restarting"
     }
 
-    /// What is left of it once its process has exited. Only dockerd knows whether it will be restarted.
+    /// A copy as dockerd would show it after the exit of its process: without process, ports and endpoints. Its state
+    /// is `exited` until an inspection shows that it will be restarted.
     pub(crate) fn after_exit(&self) -> ContainerInspect {
         let mut exited = self.clone();
         let health = exited.state.health.take();
@@ -276,7 +278,8 @@ impl ContainerInspect {
         exited
     }
 
-    /// The container without its endpoint on `network`. It keeps the network, as it does if it is only exiting.
+    /// A copy without its endpoint on `network`. The network itself stays listed, because a container that exits is
+    /// disconnected too, and joins it again at its next start.
     pub(crate) fn after_disconnection(&self, network: &DockerNetworkId) -> ContainerInspect {
         let mut disconnected = self.clone();
         let networks = disconnected.network_settings.networks.values_mut();
@@ -294,22 +297,22 @@ impl ContainerInspect {
         }
     }
 
-    /// Whether it is stopped, and its next Join needs what only an inspection shows: its image's labels, or the options
-    /// of its other networks. dockerd answers no inspection during Join.
+    /// Whether this is a stopped container that must be inspected now. Its next Join needs its image's labels or the
+    /// options of its other networks, and dockerd answers no inspection during Join.
     pub(crate) fn needs_inspection_before_start(&self) -> bool {
         let labels = &self.config.labels;
         let needs_image = has_settings(labels) || labels.contains_key(READER_LABEL);
         !self.runs() && (needs_image || self.next_networks().len() > 1)
     }
 
-    /// Whether it has neither settings nor a service, among its labels or as a `driver-opt` of any network. A list
-    /// lacks those options.
+    /// Whether it asks for no rules, rate or service, either by a label or by a `driver-opt`. Call this only on an
+    /// inspection: a list omits those options, so the answer could wrongly be true.
     pub(crate) fn has_plain_settings(&self) -> bool {
         let mut options = self.network_settings.networks.values().flat_map(|joined| joined.driver_opts.keys());
         self.has_plain_labels() && options.all(|key| SettingSource::Option.setting(key).is_none())
     }
 
-    /// A task of Swarm joins its service without a label of vxmesh.
+    /// Whether its labels ask for no rules, rate or service. A task of Swarm has a service without any label of ours.
     pub(crate) fn has_plain_labels(&self) -> bool {
         !has_settings(&self.config.labels) && self.service().is_none()
     }

@@ -26,7 +26,8 @@ pub(super) enum ServiceLabel {
     ImageRemoved(String),
 }
 
-/// Fails if that depends on an image that cannot be read.
+/// Decides whether a container's label `vxmesh.service` makes it a backend. Fails if it has that label and dockerd has
+/// failed to describe its image.
 pub(super) fn service_label(described: &DescribedContainer) -> Result<ServiceLabel, String> {
     let Some(service) = service_of_label(&described.container.config.labels) else { return Ok(ServiceLabel::Unused) };
     match &described.image {
@@ -39,8 +40,8 @@ pub(super) fn service_label(described: &DescribedContainer) -> Result<ServiceLab
 }
 
 impl DockerDriver {
-    /// The labels, rules and rate for `endpoint`, a container's interface on `network`. If they are refused, or a label
-    /// is left out, also the problem for `status`.
+    /// Decides which labels, rules and rate `endpoint` gets, a container's interface on `network`. Also returns a
+    /// problem for `status` if the labels are refused, or one is left out.
     pub(super) fn judge_labels(
         &self,
         described: &DescribedContainer,
@@ -53,7 +54,8 @@ impl DockerDriver {
         })
     }
 
-    /// As [`DockerDriver::judge_labels`], with a refusal as the error.
+    /// The labels, rules and rate for `endpoint`, and a problem if a label is left out. An error says why the labels
+    /// are refused.
     fn accept_labels(
         &self,
         described: &DescribedContainer,
@@ -95,8 +97,8 @@ impl DockerDriver {
         Ok((ContainerLabels::Accepted { labels, rules, rate }, problem))
     }
 
-    /// The keys of the `allow` labels that a container has from its image, and that would open the host or what the
-    /// rules of `network` close.
+    /// The keys of the `allow` labels that come from a container's image and would widen its access. Fails if it has
+    /// such a label and the image cannot be read, since the label may then be the image's.
     fn widening_labels_of_image(&self, described: &DescribedContainer, network: &Id) -> Result<Vec<String>, String> {
         let labels = described.container.config.labels.iter();
         let widening = labels.filter(|(key, value)| self.widens_access(key, value, network));

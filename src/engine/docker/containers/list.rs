@@ -70,7 +70,7 @@ pub(super) struct ListedPort {
     protocol: String,
 }
 
-/// The newest container comes first.
+/// Lists the selected containers, the newest first.
 pub(crate) async fn list_containers(
     api: &DockerApi,
     selection: &ContainerSelection,
@@ -132,7 +132,7 @@ impl From<ListedContainer> for ContainerInspect {
 }
 
 impl ContainerInspect {
-    /// Whether a list's description of this container shows a change that this one lacks.
+    /// Whether the `listed` entry of this container has another name, state, health, endpoints or published ports.
     pub(crate) fn differs_from_listed(&self, listed: &ContainerInspect) -> bool {
         // A list has no health for a container that is paused or stopped.
         let has_other_health = listed.state.status == "running" && self.health_status() != listed.health_status();
@@ -144,7 +144,8 @@ impl ContainerInspect {
             || self.published_ports() != listed.published_ports()
     }
 
-    /// This description with all that a later list shows of the container. What only an inspection shows stays.
+    /// A copy with the name, state, health, networks and ports of the `listed` entry. It keeps what a list lacks, such
+    /// as the aliases.
     pub(crate) fn updated_by_listed(&self, listed: ContainerInspect) -> ContainerInspect {
         // Each start gives a container new endpoints.
         let is_same_run = self.runs() && listed.runs() && self.endpoints_by_network().eq(listed.endpoints_by_network());

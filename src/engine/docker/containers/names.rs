@@ -28,14 +28,15 @@ struct ListedNetwork {
 }
 
 impl DockerDriver {
-    /// Gives our resolver the names that these containers have by then. It gets them all at once, and from the records,
-    /// so an update that comes late cannot bring back the names of a container that has exited.
+    /// Gives our resolver the names that these containers have now, or removes them if they no longer run.
     pub(super) async fn update_names(&self, ids: &[ContainerId]) {
         if ids.iter().filter_map(|id| self.for_resolver(id)).any(|(container, _)| self.lacks_network_kinds(&container))
         {
             self.list_internal_networks().await;
         }
 
+        // No `.await` below: the runtime has one thread, so no event can come between reading a record and this update.
+        // An update that runs late therefore cannot bring back the names of a container that has exited.
         let names = self.control.engine_names();
         for id in ids {
             match self.for_resolver(id) {
@@ -47,17 +48,17 @@ impl DockerDriver {
 
     /// A running container, and the service that it joins by its label.
     fn for_resolver(&self, id: &ContainerId) -> Option<(Arc<ContainerInspect>, Option<String>)> {
-        let describe =
-            |record: &ContainerRecord| Some((record.description.clone()?, record.labelled_service().cloned()));
+        let describe = |record: &ContainerRecord| Some((record.last_seen.clone()?, record.labelled_service().cloned()));
         self.containers().record_for_resolver(id).and_then(describe)
     }
 
-    /// A network that is not known to be internal is ranked as an ordinary one. At worst, Docker's resolver then
-    /// answers a name that we have too.
+    /// The container as our resolver needs it: with its networks in the order in which Docker's resolver searches them.
     fn resolver_view(&self, container: &ContainerInspect, service: Option<String>) -> EngineContainer {
         // A network that the container is leaving has no endpoint.
         let mut joined: Vec<_> = container.network_settings.networks.iter().collect();
         joined.retain(|(_, settings)| !settings.endpoint.is_empty());
+        // A network that is not known to be internal is ranked as an ordinary one. At worst, Docker's resolver then
+        // answers a name that we have too.
         joined.order_by_key(|&(name, settings)| rank(name, settings, self.is_internal(&settings.network)));
 
         let mut networks = Vec::new();
@@ -93,13 +94,15 @@ impl DockerDriver {
         listed.unwrap_or_else(|| record().is_some_and(|record| record.internal))
     }
 
-    /// Whether a container is both on our networks and on Docker's own, and it is unknown which of them are internal.
+    /// Whether we must ask dockerd which networks are internal. That decides their order, which matters only for a
+    /// container that is both on ours and on Docker's own.
     fn lacks_network_kinds(&self, container: &ContainerInspect) -> bool {
         let our_count = container.networks().filter(|id| self.find_network(id).is_some()).count();
         let is_on_both = 0 < our_count && our_count < container.networks().count();
         is_on_both && !container.networks().all(|id| self.known().is_internal.contains_key(id))
     }
 
+    /// Asks dockerd which of its networks are internal. After a failure, the last answer stays.
     async fn list_internal_networks(&self) {
         match self.api.with_timeout(NETWORK_LIST_TIMEOUT).get::<Vec<ListedNetwork>>("/networks").await {
             Ok(listed) => self.known().is_internal = listed.into_iter().map(|it| (it.id, it.internal)).into_map(),

@@ -97,9 +97,9 @@ impl RevivalSchedule {
     }
 }
 
-/// Swarm replaces its tasks itself.
+/// Whether a container has exited and is no task of Swarm, which replaces its tasks itself.
 fn may_need_revival(record: &ContainerRecord) -> bool {
-    record.description.as_ref().is_some_and(|it| it.state.status == "exited" && it.service().is_none())
+    record.last_seen.as_ref().is_some_and(|it| it.state.status == "exited" && it.service().is_none())
 }
 
 enum Revival {

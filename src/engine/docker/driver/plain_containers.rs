@@ -58,7 +58,7 @@ impl DockerDriver {
         networks.len() == 1 || !self.control.all_networks().iter().filter(|it| it.id != *joining).any(may_bring_rules)
     }
 
-    /// What dockerd lists of a container. `None` also while it is starting, and cannot be asked. Blocks.
+    /// Asks dockerd for its list's entry of a container. `None` if that fails, or while dockerd is starting. Blocks.
     fn listed_container(&self, id: &ContainerId) -> Option<ContainerInspect> {
         let can_ask = self.containers().is_connected();
         can_ask.then(|| self.list_for_join(ContainerSelection::Ids(vec![id.clone()])))?.ok()?.pop()

@@ -75,7 +75,8 @@ fn actions_of_change(was: Option<&ContainerSummary>, is: &ContainerSummary) -> V
     actions
 }
 
-/// Another host's container leaves the view when it stops, so it is never seen as stopped.
+/// The actions for a container that has left the view. A running one has also stopped: another host lists only those
+/// that run.
 fn actions_of_removal(was: &ContainerDetails) -> Vec<String> {
     if was.is_running() { texts(&["die", "stop", "destroy"]) } else { texts(&["destroy"]) }
 }

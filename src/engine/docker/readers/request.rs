@@ -180,12 +180,13 @@ impl EventFilter {
         Ok(EventFilter { actions: filters.remove("event").unwrap_or_default() })
     }
 
+    /// Whether the subscriber wants events with this action.
     pub(super) fn accepts(&self, action: &str) -> bool {
         self.actions.is_empty() || self.actions.iter().any(|wanted| wanted == action || wanted == action_name(action))
     }
 }
 
-/// `health_status` of `health_status: healthy`. Other actions have nothing after their names.
+/// An action without its detail, such as `health_status` for `health_status: healthy`.
 pub(super) fn action_name(action: &str) -> &str {
     action.split_once(':').map_or(action, |(name, _)| name)
 }

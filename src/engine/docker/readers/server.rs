@@ -145,7 +145,8 @@ fn version() -> Value {
     json!({ "Version": SERVER_VERSION, "ApiVersion": READER_API_VERSION, "MinAPIVersion": "1.24", "Os": "linux" })
 }
 
-/// Swarm is inactive on every host, or a client would go on to ask for services, which are not served.
+/// The answer to `/info`. It always calls Swarm inactive, or a client would go on to ask for services, which are not
+/// served.
 fn info(view: &ReaderView) -> Value {
     json!({
         "Name": *view.host,

@@ -68,7 +68,8 @@ impl ReaderView {
 }
 
 impl VisibleContainer {
-    /// What Docker calls running, and lists by default. That includes a container that waits for its restart.
+    /// Whether Docker calls the container running, and lists it by default. That includes one that waits for its
+    /// restart.
     fn counts_as_running(&self) -> bool {
         self.summary.details.is_running() || self.summary.details.state == "restarting"
     }
@@ -94,7 +95,8 @@ impl VisibleContainer {
     }
 }
 
-/// Prometheus turns all punctuation in a key into `_`, so `vxmesh-host` would overwrite [`HOST_LABEL`] there.
+/// Whether a label could be mistaken for [`HOST_LABEL`]. Prometheus turns all punctuation in a key into `_`, so
+/// `vxmesh-host` would overwrite it there.
 fn passes_for_host_label(key: &str) -> bool {
     let separator = key.strip_prefix("vxmesh").and_then(|rest| rest.strip_suffix("host"));
     separator.and_then(|it| it.parse::<char>().ok()).is_some_and(|it| !it.is_ascii_alphanumeric())

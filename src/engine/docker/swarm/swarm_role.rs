@@ -27,6 +27,7 @@ struct FirewallBackend {
 }
 
 impl DockerInfo {
+    /// Whether this dockerd runs Swarm's virtual IPs and routing mesh with nftables, and so needs no ip_vs.
     fn balances_with_nftables(&self) -> bool {
         let has_nftables = self.firewall_backend.as_ref().is_some_and(|backend| backend.driver.starts_with("nftables"));
         // A build from Docker's main branch has no number.

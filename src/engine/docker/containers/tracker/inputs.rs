@@ -24,6 +24,7 @@ const LIST_RETRY_PAUSE: Duration = Duration::from_secs(1);
 const NEWEST_LISTED_COUNT: usize = 64;
 
 impl ContainerTracker {
+    /// Changes the state according to one input.
     pub(super) fn apply(&mut self, input: TrackerInput, now: Instant) {
         match input {
             TrackerInput::Restored => self.is_restored = true,
@@ -66,6 +67,7 @@ impl ContainerTracker {
         }
     }
 
+    /// Drops a container's record and names, and remembers its id for a while, so that no late input revives it.
     fn remove(&mut self, id: &ContainerId, now: Instant) {
         self.removed.insert(id.clone(), now);
         let Some(record) = self.records.remove(id) else { return };
@@ -84,7 +86,8 @@ impl ContainerTracker {
         }
     }
 
-    /// Lists what has happened without a subscription. A container that starts now appears in a list or in an event.
+    /// Begins a connection, and asks for lists to learn what has happened without one. The subscription comes first, so
+    /// a container that starts now appears in a list or in an event.
     fn on_subscription(&mut self, now: Instant) {
         let mut schedule = ListSchedule::default();
         schedule.on_dockerd_start(now);
@@ -105,7 +108,8 @@ impl ContainerTracker {
         });
     }
 
-    /// The records stay, since the containers may go on running. Docker's resolver is gone, so its names go.
+    /// Ends the connection, and clears the resolver's names, since Docker's resolver is gone too. The records stay,
+    /// because the containers may go on running.
     fn on_lost_connection(&mut self) {
         self.actions.push(TrackerAction::ClearNames);
         if self.connection.take().is_none() {
@@ -119,6 +123,7 @@ impl ContainerTracker {
         }
     }
 
+    /// Creates, changes or removes a container's record after its event, and plans a list if the event may change one.
     fn on_event(&mut self, id: &ContainerId, event: &ContainerEvent, now: Instant) {
         // No list follows these, because they would keep a host with a flapping container listing.
         if !matches!(event, ContainerEvent::HealthChanged | ContainerEvent::Signalled(_)) {
@@ -140,6 +145,8 @@ impl ContainerTracker {
         self.update(id, |record| record.on_event(event, generation, now));
     }
 
+    /// Compares each listed container with its record. A list of all containers, or of all running ones, also shows
+    /// which are missing. A list from an earlier connection is ignored.
     fn on_list(&mut self, list: &ListRequest, answer: Result<Vec<ContainerInspect>, DockerApiError>, now: Instant) {
         let Some(connection) = self.connection.as_mut().filter(|it| it.generation <= list.generation) else { return };
         let is_own_request = connection.asked_lists.extract_if(.., |asked| asked == list).count() > 0;
@@ -176,7 +183,8 @@ impl ContainerTracker {
         }
     }
 
-    /// After a subscription, has each `running` container inspected: a list does not show all that may have changed.
+    /// Has each `running` container inspected, if this is the first list after a subscription. A list alone does not
+    /// show all that may have changed without one.
     fn begin_catch_up(&mut self, running: &BTreeSet<ContainerId>, now: Instant) {
         if self.connection.as_ref().is_none_or(|connection| connection.catch_up != CatchUp::AwaitingList) {
             return;
@@ -192,6 +200,8 @@ impl ContainerTracker {
         }
     }
 
+    /// Marks the containers as exited that a list of the running ones lacks, unless their record is newer than the
+    /// list.
     fn note_missed_exits(&mut self, list: &ListRequest, listed: &BTreeSet<ContainerId>) {
         for (id, record) in &mut self.records {
             if record.runs() && !listed.contains(id) && record.is_older_than(list) {
@@ -200,7 +210,7 @@ impl ContainerTracker {
         }
     }
 
-    /// Drops the records of containers that a list of all lacks. `listed` has the newest first.
+    /// Takes the ids in a list of all containers, the newest first, and drops the records of those that it lacks.
     fn on_all_containers(&mut self, list: &ListRequest, listed: Vec<ContainerId>, now: Instant) {
         let existing: BTreeSet<&ContainerId> = listed.iter().into_set();
         let mut gone = self.ids_where(|record| record.is_older_than(list));
@@ -212,7 +222,7 @@ impl ContainerTracker {
         // A stopped container may have been connected to another network while no daemon was listening.
         if !self.has_all_containers() {
             for record in self.records.values_mut() {
-                if record.description.as_ref().is_some_and(|container| container.needs_inspection_before_start()) {
+                if record.last_seen.as_ref().is_some_and(|container| container.needs_inspection_before_start()) {
                     record.inspection.want_in_turn();
                 }
             }
@@ -229,6 +239,8 @@ impl ContainerTracker {
         }
     }
 
+    /// Takes the answer to an inspection that was asked for at the generation `asked`. If the container has changed
+    /// since, the answer is dropped and asked for again.
     fn on_inspection(
         &mut self,
         id: &ContainerId,
@@ -255,7 +267,8 @@ impl ContainerTracker {
         self.stop_awaiting(id, now);
     }
 
-    /// A removed container's alias stays until the next container with links. It only delays a first query.
+    /// Tells the resolver the aliases of all links, if this container has any. A removed container's alias stays until
+    /// then, which only delays a first query for that name.
     fn expect_links(&mut self, id: &ContainerId, container: &ContainerInspect) {
         let Some(record) = self.records.get_mut(id) else { return };
         let networks = container.network_settings.networks.values();
@@ -267,7 +280,7 @@ impl ContainerTracker {
         }
     }
 
-    /// dockerd has answered for a container, so the first names no longer wait for it.
+    /// Notes that the catch-up after a subscription no longer waits for this container's inspection.
     fn stop_awaiting(&mut self, id: &ContainerId, now: Instant) {
         if let Some(Connection { catch_up: CatchUp::Inspecting { awaited, last_answer_at }, .. }) = &mut self.connection
             && awaited.remove(id)
@@ -278,6 +291,7 @@ impl ContainerTracker {
         }
     }
 
+    /// Ends a write to the disk, and plans a retry if it has failed.
     fn on_stored(&mut self, has_failed: bool, now: Instant) {
         self.store.is_writing = false;
         if has_failed {
@@ -287,7 +301,8 @@ impl ContainerTracker {
         }
     }
 
-    /// Now the records tell of all restricted containers, so the inherited networks are no longer needed.
+    /// Marks exactly the containers with these `ids` as stopped with rules. From then on the records have the networks
+    /// of all restricted containers, so the previous daemon's list of them is dropped.
     fn on_stopped_with_rules(&mut self, ids: &BTreeSet<ContainerId>) {
         // If dockerd has gone down meanwhile, what is known must stay for its next start.
         if !self.has_all_containers() {

@@ -29,6 +29,7 @@ const MAX_INSPECTIONS: usize = 128;
 const CATCH_UP_SILENCE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl ContainerTracker {
+    /// Adds each action that is due, and finds the time of the next tick.
     pub(super) fn plan(&mut self, now: Instant) {
         for record in self.records.values_mut() {
             record.end_overdue_drain(now);
@@ -51,7 +52,7 @@ impl ContainerTracker {
         self.next_tick = self.find_next_tick(now);
     }
 
-    /// When time alone will next cause an action.
+    /// The earliest time at which an action becomes due without any further input.
     fn find_next_tick(&self, now: Instant) -> Option<Instant> {
         let mut times =
             vec![self.store.retry_at, self.records.values().filter_map(ContainerRecord::drained_until).min()];
@@ -70,6 +71,7 @@ impl ContainerTracker {
         times.into_iter().flatten().min()
     }
 
+    /// Begins the inspections that are due, as far as the limits allow, and the reads of images.
     fn plan_inspections(&mut self, now: Instant) {
         let asked = || self.records.values().filter_map(|record| record.inspection.asked_at());
         let mut asked_count = asked().count();
@@ -130,6 +132,7 @@ impl ContainerTracker {
         }
     }
 
+    /// Whether some container needs the poll of its networks, and no such poll is under way.
     fn may_poll_networks(&self) -> bool {
         let is_polling = |it: &Connection| it.is_listing(|selection| matches!(selection, ContainerSelection::Ids(_)));
         self.has_all_containers()
@@ -137,11 +140,13 @@ impl ContainerTracker {
             && self.records.values().any(needs_networks_poll)
     }
 
+    /// Begins each container's next write to the cluster, and drops the rules of removed containers.
     fn plan_writes(&mut self) {
         self.actions.extend(self.records.iter_mut().filter_map(|(id, record)| record.start_write(id)));
         self.actions.extend(self.rules_to_forget.drain(..).map(TrackerAction::ForgetRules));
     }
 
+    /// Begins a write to the disk, if what is stored is outdated and no write is under way.
     fn plan_store(&mut self, now: Instant) {
         self.store.is_outdated |= self.store.retry_at.take_if(|at| *at <= now).is_some();
         if self.store.is_outdated && !self.store.is_writing {
@@ -190,7 +195,7 @@ impl ContainerTracker {
             }
         }
 
-        let mut uninspected = awaited.iter().filter_map(|id| self.records.get(id)?.description.as_ref());
+        let mut uninspected = awaited.iter().filter_map(|id| self.records.get(id)?.last_seen.as_ref());
         let lacks_neighbour = uninspected.any(|container| container.networks().any(|id| bridges.contains(id)));
         let mut held = awaited.clone();
         if lacks_neighbour {
@@ -200,22 +205,24 @@ impl ContainerTracker {
     }
 }
 
+/// Whether a container must stay off Docker's bridge and is stopped, so that its networks can change without an event.
 fn needs_networks_poll(record: &ContainerRecord) -> bool {
     record.stored.is_restricted() && !record.runs()
 }
 
 impl Connection {
+    /// Whether the tracker awaits the answer to a list whose selection `is_meant`.
     fn is_listing(&self, is_meant: impl Fn(&ContainerSelection) -> bool) -> bool {
         self.asked_lists.iter().any(|request| is_meant(&request.selection))
     }
 
-    /// When the containers that are still awaited count as locked.
+    /// When the catch-up stops waiting for the remaining inspections, because their containers seem to be locked.
     fn catch_up_deadline(&self) -> Option<Instant> {
         let CatchUp::Inspecting { last_answer_at, .. } = &self.catch_up else { return None };
         Some(*last_answer_at + CATCH_UP_SILENCE_TIMEOUT)
     }
 
-    /// Whether the first inspections have just ended.
+    /// Whether a catch-up is under way and can end: all its inspections have answered, or its deadline has passed.
     fn has_caught_up(&self, now: Instant) -> bool {
         let has_all_answers = matches!(&self.catch_up, CatchUp::Inspecting { awaited, .. } if awaited.is_empty());
         has_all_answers || self.catch_up_deadline().is_some_and(|deadline| deadline <= now)

@@ -39,11 +39,12 @@ pub(crate) struct ContainerRecord {
     generation: Generation,
     /// When an event or an inspection has last shown a change.
     changed_at: Option<Instant>,
-    /// From the last inspection, with what events and lists have changed since. `None` until either has described it.
-    pub(crate) description: Option<Arc<ContainerInspect>>,
-    /// Whether the description also has what a list lacks.
+    /// From the last inspection, with what events and lists have changed since. `None` until an inspection or a list
+    /// has shown it.
+    pub(crate) last_seen: Option<Arc<ContainerInspect>>,
+    /// Whether `last_seen` also has what a list lacks.
     pub(crate) is_inspected: bool,
-    /// What readers of Docker's API learn of the description.
+    /// What readers of Docker's API learn of it.
     pub(crate) summary: Option<Arc<ContainerSummary>>,
     pub(crate) networks: NetworkMix,
     pub(crate) stored: StoredFacts,
@@ -57,7 +58,7 @@ pub(crate) struct ContainerRecord {
     writes: PendingWrites,
     shutdown: Shutdown,
 
-    /// Of the last description.
+    /// Of the last write to the cluster.
     pub(crate) label_problems: BTreeMap<Id, ActiveProblem>,
     /// Why it is stopped, if dockerd has given it up although its restart policy asks for it to run.
     pub(crate) restart_problem: Option<ActiveProblem>,
@@ -98,23 +99,23 @@ impl ContainerRecord {
 
     /// Whether its process is known to exist. That of a paused container does.
     pub(crate) fn runs(&self) -> bool {
-        self.description.as_ref().is_some_and(|container| container.runs())
+        self.last_seen.as_ref().is_some_and(|container| container.runs())
     }
 
-    /// Whether the last inspection is still right, as far as is known, and the cluster has been told of it.
+    /// Whether the container is inspected, no change is known since, and the cluster has been told of it.
     pub(crate) fn is_up_to_date(&self) -> bool {
         let is_written = !self.writes.is_writing && self.writes.inspected.is_none();
         self.is_inspected && !self.inspection.is_outstanding() && is_written
     }
 
-    /// dockerd's last error, if it does not describe the container.
+    /// The error with which dockerd has refused the last inspection, if it has.
     pub(crate) fn inspection_error(&self) -> Option<&DockerApiError> {
         self.inspection.error()
     }
 
     /// The service that the container joins by its label. Until its image is read, the label counts as its own.
     pub(crate) fn labelled_service(&self) -> Option<&String> {
-        let service = service_of_label(&self.description.as_ref()?.config.labels)?;
+        let service = service_of_label(&self.last_seen.as_ref()?.config.labels)?;
         let is_own = match self.image_labels() {
             ImageLabels::Inherited(keys) => !keys.contains(SERVICE_LABEL),
             ImageLabels::ImageRemoved => self.stored.has_own_service_label,
@@ -123,8 +124,8 @@ impl ContainerRecord {
         is_own.then_some(service)
     }
 
-    /// An event says that something has changed, and an inspection says what. Only an exit and a disconnection apply at
-    /// once: until they do, Docker's resolver would get the queries for the lost names, and send them upstream.
+    /// Asks for an inspection, since an event does not say what a container is like now. An exit and a disconnection
+    /// also apply at once: otherwise Docker's resolver would get queries for the lost names, and send them upstream.
     pub(super) fn on_event(&mut self, event: &ContainerEvent, generation: Generation, now: Instant) {
         match event {
             ContainerEvent::Signalled(signal) => return self.on_signal(*signal, now),
@@ -133,10 +134,10 @@ impl ContainerRecord {
 
             ContainerEvent::Created { has_settings: true } => self.stored.kind = ContainerKind::Labelled,
             ContainerEvent::Started => self.shutdown = Shutdown::NotRequested,
-            ContainerEvent::Disconnected(network) => self.change_description(|it| it.after_disconnection(network)),
+            ContainerEvent::Disconnected(network) => self.change_last_seen(|it| it.after_disconnection(network)),
             ContainerEvent::Exited => {
                 self.shutdown = Shutdown::NotRequested;
-                self.change_description(ContainerInspect::after_exit);
+                self.change_last_seen(ContainerInspect::after_exit);
             }
             _ => {}
         }
@@ -146,9 +147,9 @@ impl ContainerRecord {
         self.inspection.want_now();
     }
 
-    /// A stop signal drains the container: its service sends it no new connections.
+    /// Begins to drain the container if this signal stops it: its service then sends it no new connections.
     fn on_signal(&mut self, signal: i32, now: Instant) {
-        let own_signal = self.description.as_ref().and_then(|container| signal_number(&container.config.stop_signal));
+        let own_signal = self.last_seen.as_ref().and_then(|container| signal_number(&container.config.stop_signal));
         if CONTAINER_STOP_SIGNALS.contains(&signal) || own_signal == Some(signal) {
             self.shutdown = Shutdown::RequestedAt(now);
             self.writes.must_drain = true;
@@ -157,30 +158,32 @@ impl ContainerRecord {
         }
     }
 
-    /// Makes the answers of the lost connection stale.
+    /// Makes all answers stale that were asked for before the connection was lost.
     pub(super) fn on_lost_connection(&mut self, generation: Generation) {
         self.generation = generation;
         self.changed_at = None;
     }
 
-    /// Whether a list knows as much as the record. dockerd's lists are a moment behind its events and inspections.
+    /// Whether a list was asked for after the record's last change, and late enough to show that change.
     pub(super) fn is_older_than(&self, list: &ListRequest) -> bool {
         self.generation <= list.generation && self.has_settled(list.asked_at)
     }
 
+    /// Whether dockerd's lists have had time to show the last change. They are a moment behind events and inspections.
     fn has_settled(&self, now: Instant) -> bool {
         self.changed_at.is_none_or(|at| at + EVENT_SETTLING_TIME <= now)
     }
 
-    /// Whether the container needs a list now. One that has changed and is locked needs one, and no more after that.
+    /// Whether the container needs a list in this round: it is between two restarts, or has changed and is locked. The
+    /// latter is true only once for each change.
     pub(super) fn take_need_for_list(&mut self, now: Instant) -> bool {
         // dockerd sends no event when a restart fails, and it gives the container up.
-        let is_restarting = self.description.as_ref().is_some_and(|container| container.is_restarting());
+        let is_restarting = self.last_seen.as_ref().is_some_and(|container| container.is_restarting());
         is_restarting || (self.has_settled(now) && self.inspection.take_need_for_list())
     }
 
-    /// Takes a list's description of the container. A difference means that an event was lost, or that there is none
-    /// for this change.
+    /// Compares the record with a list's entry. If they differ, an event was lost or this change has none. The record
+    /// then takes the entry, or asks for an inspection.
     pub(super) fn on_listed(&mut self, listed: ContainerInspect, list: &ListRequest, generation: Generation) {
         if has_settings(&listed.config.labels) {
             self.stored.kind = ContainerKind::Labelled;
@@ -188,7 +191,7 @@ impl ContainerRecord {
 
         if !self.is_older_than(list) {
             // Only the next list tells whether this one is behind, or has a change whose event was lost.
-            if self.description.as_ref().is_some_and(|known| known.differs_from_listed(&listed)) {
+            if self.last_seen.as_ref().is_some_and(|known| known.differs_from_listed(&listed)) {
                 self.inspection.await_next_list();
             }
             // Even an outdated list adds networks: one too many only costs a neighbour the bridge after a boot.
@@ -199,7 +202,7 @@ impl ContainerRecord {
             self.inspection.end_retries();
         }
 
-        let Some(known) = &self.description else {
+        let Some(known) = &self.last_seen else {
             if listed.state.running || listed.needs_inspection_before_start() {
                 self.inspection.want_in_turn();
             }
@@ -207,7 +210,7 @@ impl ContainerRecord {
             if !self.inspection.is_asked() {
                 self.generation = generation;
             }
-            return self.set_description(Arc::new(listed));
+            return self.set_last_seen(Arc::new(listed));
         };
         if !known.differs_from_listed(&listed) {
             return;
@@ -224,31 +227,31 @@ impl ContainerRecord {
             self.inspection.want_in_turn();
         }
         self.generation = generation;
-        self.set_description(Arc::new(updated));
+        self.set_last_seen(Arc::new(updated));
     }
 
-    /// The running containers were listed without this one.
+    /// Marks the container as exited, because a list of the running ones lacks it.
     pub(super) fn on_missed_exit(&mut self, generation: Generation) {
         self.generation = generation;
-        self.change_description(ContainerInspect::after_exit);
+        self.change_last_seen(ContainerInspect::after_exit);
     }
 
-    /// Whether the container has changed since a question that was asked at the generation `asked`.
+    /// Whether the record has changed since the generation `asked`, which makes an answer from then stale.
     pub(super) fn has_changed_since(&self, asked: Generation) -> bool {
         self.generation > asked
     }
 
-    /// Takes an inspection that is not stale.
+    /// Takes an inspection that is not stale, and queues it for the cluster if the container runs.
     pub(super) fn on_inspection(&mut self, inspection: Inspection, generation: Generation, now: Instant) {
         let Inspection { container, networks } = inspection;
         self.inspection.on_answer();
         self.generation = generation;
         self.is_inspected = true;
         self.networks = networks;
-        if self.description.as_ref() != Some(&container) {
+        if self.last_seen.as_ref() != Some(&container) {
             self.changed_at = Some(now);
         }
-        self.set_description(container.clone());
+        self.set_last_seen(container.clone());
 
         self.stored.set_networks(container.next_networks());
         self.stored.kind = if has_settings(&container.config.labels) || self.stored.kind == ContainerKind::Labelled {
@@ -270,19 +273,21 @@ impl ContainerRecord {
         self.writes.inspected = container.runs().then_some(container);
     }
 
+    /// Whether the container has a label that must be compared with its image's, and has not been yet.
     fn lacks_image_labels(&self, container: &ContainerInspect) -> bool {
         let labels = &container.config.labels;
         let lacks_for_settings = has_settings(labels) && self.stored.image_labels.is_none();
         lacks_for_settings || (asks_to_read(labels) && self.stored.reader_label == ReaderLabel::Unchecked)
     }
 
-    /// Compares the container's labels with those `of_image`, which is `None` if the image was removed.
+    /// Records which of the container's labels come from its image. `of_image` has the image's labels, or `None` if it
+    /// was removed. After an error, it plans a retry.
     pub(super) fn on_image(
         &mut self,
         of_image: Result<Option<BTreeMap<String, String>>, DockerApiError>,
         now: Instant,
     ) {
-        let Some(container) = self.description.clone() else { return };
+        let Some(container) = self.last_seen.clone() else { return };
         let labels = &container.config.labels;
         self.is_changed = true;
 
@@ -311,7 +316,7 @@ impl ContainerRecord {
 
     /// Keeps why the container stays stopped, unless somebody else has started it meanwhile.
     pub(super) fn on_restart_failure(&mut self, problem: Option<ActiveProblem>) {
-        let is_started = self.description.as_ref().is_some_and(|container| container.state.running);
+        let is_started = self.last_seen.as_ref().is_some_and(|container| container.state.running);
         self.restart_problem = problem.filter(|_| !is_started);
     }
 
@@ -319,10 +324,11 @@ impl ContainerRecord {
         self.writes.is_writing = false;
     }
 
-    /// Takes the outcome of a description, and plans the next one if no event would cause it.
+    /// Ends a write to the cluster, and keeps its problems. Plans another inspection if the container may change
+    /// without an event, or if a problem may pass.
     pub(super) fn on_described(&mut self, outcome: DescriptionOutcome, now: Instant) {
         self.writes.is_writing = false;
-        let Some(container) = self.description.as_ref().filter(|container| container.runs()) else { return };
+        let Some(container) = self.last_seen.as_ref().filter(|container| container.runs()) else { return };
 
         // The state of a paused backend depends on the other backends. And after a pause, Docker sends no event when
         // the checks fail: it says "unhealthy" already.
@@ -336,13 +342,14 @@ impl ContainerRecord {
         self.label_problems = outcome.problems;
     }
 
-    /// When a container that has ignored its stop signal gets new connections again.
+    /// When the drain after a stop signal ends. A container that still runs then has ignored the signal.
     pub(super) fn drained_until(&self) -> Option<Instant> {
         let Shutdown::RequestedAt(at) = self.shutdown else { return None };
-        let grace_period = self.description.as_ref().and_then(|container| container.grace_period());
+        let grace_period = self.last_seen.as_ref().and_then(|container| container.grace_period());
         Some(at + STOP_SIGNAL_TIMEOUT + grace_period.unwrap_or_default())
     }
 
+    /// Gives a container new connections again if it has outlived its stop signal. The next write does that.
     pub(super) fn end_overdue_drain(&mut self, now: Instant) {
         if self.drained_until().is_some_and(|until| until <= now) {
             self.shutdown = Shutdown::NotRequested;
@@ -350,14 +357,15 @@ impl ContainerRecord {
         }
     }
 
-    /// The question about the container's image, if it is due.
+    /// The action that reads the container's image, if that is wanted. The read then counts as under way.
     pub(super) fn start_image_read(&mut self, id: &ContainerId) -> Option<TrackerAction> {
-        let container = self.description.as_ref().filter(|_| self.image == ImageRead::Wanted)?;
+        let container = self.last_seen.as_ref().filter(|_| self.image == ImageRead::Wanted)?;
         self.image = ImageRead::Asked;
         Some(TrackerAction::ReadImage(id.clone(), container.image_path()))
     }
 
-    /// The container's next write, if one is due and none is under way.
+    /// The container's next write to the cluster: a drain first, and then its last inspection. `None` if there is none,
+    /// one is under way, or the image must be read first.
     pub(super) fn start_write(&mut self, id: &ContainerId) -> Option<TrackerAction> {
         if self.writes.is_writing {
             return None;
@@ -379,6 +387,7 @@ impl ContainerRecord {
         }))
     }
 
+    /// What is known so far of the labels that the container has from its image.
     fn image_labels(&self) -> ImageLabels {
         match (&self.stored.image_labels, &self.image) {
             (Some(keys), _) => ImageLabels::Inherited(keys.clone()),
@@ -388,20 +397,21 @@ impl ContainerRecord {
         }
     }
 
-    fn change_description(&mut self, change: impl FnOnce(&ContainerInspect) -> ContainerInspect) {
-        if let Some(changed) = self.description.as_deref().map(change) {
-            self.set_description(Arc::new(changed));
+    /// Applies a change to what is known of the container, if anything is.
+    fn change_last_seen(&mut self, change: impl FnOnce(&ContainerInspect) -> ContainerInspect) {
+        if let Some(changed) = self.last_seen.as_deref().map(change) {
+            self.set_last_seen(Arc::new(changed));
         }
     }
 
-    /// Replaces the description, and all that is derived from it.
-    fn set_description(&mut self, container: Arc<ContainerInspect>) {
-        if self.description.as_ref() == Some(&container) {
+    /// Replaces what is known of the container, and updates all that follows from it: its drain, summary and problems.
+    fn set_last_seen(&mut self, container: Arc<ContainerInspect>) {
+        if self.last_seen.as_ref() == Some(&container) {
             return;
         }
 
         // A stop signal concerns only the process that has got it, and the events of a restart may be lost.
-        let old_pid = self.description.as_ref().map(|old| old.pid()).filter(|pid| *pid != 0);
+        let old_pid = self.last_seen.as_ref().map(|old| old.pid()).filter(|pid| *pid != 0);
         if old_pid.is_some_and(|pid| pid != container.pid()) {
             self.shutdown = Shutdown::NotRequested;
         }
@@ -421,7 +431,7 @@ impl ContainerRecord {
             self.label_problems.clear();
         }
         self.summary = Some(Arc::new(summary));
-        self.description = Some(container);
+        self.last_seen = Some(container);
         self.is_changed = true;
     }
 }

@@ -28,7 +28,7 @@ pub(crate) struct ContainerTracker {
     pub(super) removed: BTreeMap<ContainerId, Instant>,
     /// `None` while dockerd is away or starting.
     pub(super) connection: Option<Connection>,
-    /// Whether the running containers were ever described, also by a dockerd that has gone since.
+    /// Whether a catch-up has ever ended, also with a dockerd that has gone since.
     pub(super) has_caught_up_once: bool,
     pub(super) is_restored: bool,
     /// The removed containers whose rules the cluster may still keep.
@@ -67,7 +67,7 @@ pub(super) struct Connection {
     pub(super) next_networks_poll: Instant,
 }
 
-/// How far the running containers are described after a subscription.
+/// The first inspections of the running containers after a subscription.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum CatchUp {
     AwaitingList,
@@ -120,7 +120,7 @@ impl ContainerTracker {
         self.connection.as_ref().is_some_and(|connection| connection.fully_listed_at.is_some())
     }
 
-    /// Whether the running containers were described since the daemon's start. dockerd may be away again.
+    /// Whether the records have covered all running containers at some time since the daemon's start.
     pub(crate) fn has_caught_up_once(&self) -> bool {
         self.has_caught_up_once
     }
@@ -145,14 +145,15 @@ impl ContainerTracker {
     /// The containers whose processes exist. `None` until the present dockerd has listed them.
     pub(crate) fn running(&self) -> Option<Vec<Arc<ContainerInspect>>> {
         let running = self.records.values().filter(|record| record.runs());
-        self.has_running_containers().then(|| running.filter_map(|record| record.description.clone()).collect())
+        self.has_running_containers().then(|| running.filter_map(|record| record.last_seen.clone()).collect())
     }
 
-    /// The record from which the resolver gets a container's names. `None` if it must have none.
+    /// A container's record, if the resolver should have its names: it runs, and dockerd is there.
     pub(crate) fn record_for_resolver(&self, id: &ContainerId) -> Option<&ContainerRecord> {
         self.records.get(id).filter(|record| record.runs() && self.has_running_containers())
     }
 
+    /// Whether the present dockerd has listed its running containers.
     fn has_running_containers(&self) -> bool {
         self.connection.as_ref().is_some_and(|connection| connection.catch_up != CatchUp::AwaitingList)
     }
@@ -166,8 +167,8 @@ impl ContainerTracker {
         self.ids_where(|record| record.stored.kind == ContainerKind::Labelled)
     }
 
-    /// Whether a container that must not have Docker's bridge may join a network, as far as is known without dockerd.
-    /// `id` and `name` are Docker's.
+    /// Whether the records have a container that must stay off Docker's bridge and may join this network. `id` and
+    /// `name` are Docker's.
     pub(crate) fn expects_restricted_container(&self, id: &DockerNetworkId, name: &str) -> bool {
         let mut restricted = self.records.values().map(|record| &record.stored).filter(|facts| facts.is_restricted());
         // Until its networks are known, a container counts for all.
@@ -175,7 +176,8 @@ impl ContainerTracker {
             || lists_network(&self.inherited_networks, id, name)
     }
 
-    /// A request for a list that another task fetches. Its answer must come back as an input.
+    /// Makes the request for a list. Its answer must come back as an input together with it, which tells the list's
+    /// age.
     pub(crate) fn list_request(&self, selection: ContainerSelection, now: Instant) -> ListRequest {
         ListRequest { selection, generation: self.generation, asked_at: now }
     }

@@ -62,7 +62,7 @@ impl StoredFacts {
         self.next_networks.get_or_insert_default().extend(networks);
     }
 
-    /// Adds what is stored of the container `id` to `stored`.
+    /// Adds these facts to `stored`, as those of the container `id`.
     pub(super) fn add_to(&self, id: &ContainerId, stored: &mut StoredLabels) {
         if self.is_restricted() {
             stored.networks.extend(self.next_networks.iter().flatten().cloned());
@@ -83,7 +83,7 @@ impl StoredFacts {
         }
     }
 
-    /// What is stored of the container `id` alone.
+    /// These facts as they would be stored for the container `id`, without any other container's.
     pub(super) fn to_stored(&self, id: &ContainerId) -> StoredLabels {
         let mut stored = StoredLabels::default();
         self.add_to(id, &mut stored);
@@ -91,7 +91,7 @@ impl StoredFacts {
     }
 }
 
-/// The containers that `stored` names. It does not say which of them its networks belong to.
+/// Regroups `stored` by container. Ignores `stored.networks`, which names no containers.
 pub(super) fn facts_by_container(stored: StoredLabels) -> BTreeMap<ContainerId, StoredFacts> {
     let mut facts: BTreeMap<ContainerId, StoredFacts> = BTreeMap::new();
     for id in stored.own_service_labels {

@@ -360,7 +360,7 @@ impl World {
     fn update_names(&mut self, ids: Vec<ContainerId>) {
         for id in ids {
             let record = self.tracker.as_ref().unwrap().record_for_resolver(&id);
-            let described = record.and_then(|record| record.description.as_deref()).map(name_and_endpoints);
+            let described = record.and_then(|record| record.last_seen.as_deref()).map(name_and_endpoints);
             let endpoints = described.as_ref().map(|(_, endpoints)| endpoints.clone()).unwrap_or_default();
             assert!(endpoints.is_disjoint(&self.dropped_endpoints), "the names of {id} are back: {self}");
 
