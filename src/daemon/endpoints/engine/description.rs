@@ -59,6 +59,12 @@ struct LabelSettings<'a> {
     rate: Bandwidth,
 }
 
+/// Whether [`Control::apply_labels`] has called its `store`.
+enum LabelsOutcome {
+    Stored,
+    NothingToStore,
+}
+
 impl Control {
     /// Updates a local endpoint with what the engine has `told` of its container. Since the container's id is now
     /// known, the endpoint also gets the rules that are kept under that id. Blocks.
@@ -69,10 +75,13 @@ impl Control {
             return self.describe_paused(id, told);
         };
 
+        // New labels are stored in one change with the description. Without any, the description is stored alone.
         let settings = LabelSettings { labels, rules, rate: *rate };
         match self.apply_labels(id, settings, &|settings| self.store_description(id, told, Some(settings))) {
-            Ok(true) => Ok(()),
-            Ok(false) => self.store_description(id, told, None).map_err(DescribeError::Undescribed),
+            Ok(LabelsOutcome::Stored) => Ok(()),
+            Ok(LabelsOutcome::NothingToStore) => {
+                self.store_description(id, told, None).map_err(DescribeError::Undescribed)
+            }
             Err(e) => {
                 self.describe_paused(id, told)?;
                 Err(DescribeError::LabelsRefused(e))
@@ -80,16 +89,15 @@ impl Control {
         }
     }
 
-    /// Has `store` write an endpoint's `settings`, and then lets its traffic pass. Returns `false` if nothing was
-    /// written, and nothing has to be.
+    /// Has `store` write an endpoint's `settings`, and then lets its traffic pass.
     fn apply_labels(
         &self,
         id: &Id,
         settings: LabelSettings<'_>,
         store: &dyn Fn(LabelSettings<'_>) -> Result<(), Error>,
-    ) -> Result<bool, Error> {
+    ) -> Result<LabelsOutcome, Error> {
         if !self.has_settings_to_store(id, settings) {
-            return Ok(false);
+            return Ok(LabelsOutcome::NothingToStore);
         }
 
         if let Err(e) = store(settings) {
@@ -102,14 +110,14 @@ impl Control {
             tracing::debug!("cannot apply an endpoint's labels: {e}");
             let without_labels = LabelSettings { labels: &Labels::new(), ..settings };
             if !self.has_settings_to_store(id, without_labels) {
-                return Ok(false);
+                return Ok(LabelsOutcome::NothingToStore);
             }
             store(without_labels)?;
         }
 
         self.sync_limits(id);
         self.log_notes_on_specs(&Subject::Endpoint(*id), settings.rules);
-        Ok(true)
+        Ok(LabelsOutcome::Stored)
     }
 
     /// Whether an endpoint's labels are still to be applied. That happens only once: they never change, and a second

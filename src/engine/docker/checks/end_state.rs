@@ -115,9 +115,10 @@ impl DockerDriver {
             return found;
         }
 
-        let is_up_to_date = self.containers().record(&container.id).is_some_and(ContainerRecord::is_up_to_date);
+        // Have it inspected and written to the cluster again. That makes its record out of date, so look first.
+        let was_up_to_date = self.containers().record(&container.id).is_some_and(ContainerRecord::is_up_to_date);
         self.tell(TrackerInput::Incomplete(container.id.clone()));
-        if is_up_to_date { found } else { Vec::new() }
+        if was_up_to_date { found } else { Vec::new() }
     }
 
     /// Whether the endpoint that a container has `joined` lacks the container's id, or a name that it could have. The

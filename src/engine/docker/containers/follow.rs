@@ -125,12 +125,12 @@ impl DockerDriver {
             TrackerAction::ForgetRules(id) => self.control.forget_container(&id),
             TrackerAction::Store(labels) => self.store_labels(labels).await,
 
-            TrackerAction::UpdateNames(ids) => self.update_names(&ids).await,
-            TrackerAction::CompleteNames(ids) => {
+            TrackerAction::UpdateResolver(ids) => self.update_names(&ids).await,
+            TrackerAction::FinishResolver(ids) => {
                 self.update_names(&ids).await;
                 names.finish_list();
             }
-            TrackerAction::ClearNames => names.clear(),
+            TrackerAction::ClearResolver => names.clear(),
             TrackerAction::ExpectLinks(aliases) => names.expect_links(aliases),
 
             TrackerAction::AnnounceChange => {

@@ -117,8 +117,8 @@ impl DockerDriver {
         Ok(neighbour.map(|container| container.name().to_owned()))
     }
 
-    /// Asks dockerd, because no event tells when a stopped container is connected to another network. The tracker gets
-    /// the answer too. Blocks.
+    /// Lists the selected containers, and gives the tracker the answer too. Join cannot rely on the records, because no
+    /// event tells when a stopped container is connected to another network. Blocks.
     pub(crate) fn list_for_join(&self, selection: ContainerSelection) -> Result<Vec<ContainerInspect>, DockerApiError> {
         let request = self.containers().list_request(selection, Instant::now());
         let api = self.api.with_timeout(JOIN_QUERY_TIMEOUT);

@@ -75,7 +75,7 @@ impl ContainerTracker {
         self.store.is_outdated |= record.stored.to_stored(id) != StoredLabels::default();
         self.has_changed = true;
         if record.runs() || record.is_changed {
-            self.actions.push(TrackerAction::UpdateNames(vec![id.clone()]));
+            self.actions.push(TrackerAction::UpdateResolver(vec![id.clone()]));
         }
         self.stop_awaiting(id, now);
     }
@@ -111,7 +111,7 @@ impl ContainerTracker {
     /// Ends the connection, and clears the resolver's names, since Docker's resolver is gone too. The records stay,
     /// because the containers may go on running.
     fn on_lost_connection(&mut self) {
-        self.actions.push(TrackerAction::ClearNames);
+        self.actions.push(TrackerAction::ClearResolver);
         if self.connection.take().is_none() {
             return;
         }

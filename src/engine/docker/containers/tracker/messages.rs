@@ -72,10 +72,10 @@ pub(crate) enum TrackerAction {
     Store(StoredLabels),
 
     /// Bring the resolver's view of these containers up to date, all in one go.
-    UpdateNames(Vec<ContainerId>),
-    /// As [`TrackerAction::UpdateNames`] with all running containers, after which queries wait for no further ones.
-    CompleteNames(Vec<ContainerId>),
-    ClearNames,
+    UpdateResolver(Vec<ContainerId>),
+    /// As [`TrackerAction::UpdateResolver`] with all running containers, after which queries wait for no further ones.
+    FinishResolver(Vec<ContainerId>),
+    ClearResolver,
     /// The aliases of all containers' links, for which a new container's queries must wait.
     ExpectLinks(BTreeSet<String>),
 

@@ -166,14 +166,14 @@ impl ContainerTracker {
             changed.push(id.clone());
         }
         if !changed.is_empty() {
-            self.actions.push(TrackerAction::UpdateNames(changed));
+            self.actions.push(TrackerAction::UpdateResolver(changed));
         }
 
         if let Some(connection) = self.connection.as_mut().filter(|connection| connection.has_caught_up(now)) {
             connection.catch_up = CatchUp::Done;
             self.has_caught_up_once = true;
             self.has_changed = true;
-            self.actions.push(TrackerAction::CompleteNames(self.ids_where(ContainerRecord::runs)));
+            self.actions.push(TrackerAction::FinishResolver(self.ids_where(ContainerRecord::runs)));
         }
     }
 

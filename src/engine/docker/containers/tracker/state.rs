@@ -182,9 +182,10 @@ impl ContainerTracker {
         ListRequest { selection, generation: self.generation, asked_at: now }
     }
 
-    /// Selects the containers that may lack a record, because the event of their creation is late or lost. Join lists
-    /// them, so the selection is small: those that are newer than the last list, or else those that never ran.
+    /// Selects the containers that may lack a record, because the event of their creation is late or lost. They are
+    /// newer than all in the last full list. Without such a list, it selects those that never ran.
     pub(crate) fn unlisted_containers(&self) -> ContainerSelection {
+        // dockerd accepts only a container that still exists as the limit.
         let mut newest = self.connection.iter().flat_map(|connection| &connection.newest_listed);
         match newest.find(|id| self.records.contains_key(*id)) {
             Some(id) => ContainerSelection::CreatedAfter(id.clone()),

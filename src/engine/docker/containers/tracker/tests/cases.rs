@@ -282,7 +282,7 @@ fn the_first_names_of_a_client_wait_only_for_a_locked_container_on_its_bridge() 
         dockerd.tell(TrackerInput::Inspected(app(), asked, Ok(inspection)));
 
         let is_told =
-            |action: &TrackerAction| matches!(action, TrackerAction::UpdateNames(ids) if ids.contains(&app()));
+            |action: &TrackerAction| matches!(action, TrackerAction::UpdateResolver(ids) if ids.contains(&app()));
         assert_eq!(dockerd.actions.iter().any(is_told), !waits, "{network_of_locked}");
     }
 }

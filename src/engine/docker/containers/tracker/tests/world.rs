@@ -299,8 +299,8 @@ impl World {
                 world.tell(TrackerInput::Stored { has_failed: false });
             }),
 
-            TrackerAction::UpdateNames(ids) | TrackerAction::CompleteNames(ids) => self.update_names(ids),
-            TrackerAction::ClearNames => self.resolver.clear(),
+            TrackerAction::UpdateResolver(ids) | TrackerAction::FinishResolver(ids) => self.update_names(ids),
+            TrackerAction::ClearResolver => self.resolver.clear(),
             TrackerAction::ForgetRules(id) => assert!(self.dockerd.find(&id).is_none(), "seed {}: {id}", self.seed),
             TrackerAction::ExpectLinks(_) | TrackerAction::AnnounceChange | TrackerAction::AnnounceReconnection => {}
         }
