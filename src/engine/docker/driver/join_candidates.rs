@@ -52,6 +52,10 @@ impl DockerDriver {
     /// dockerd fails to say. While it is starting and cannot be asked, the stored networks decide. Blocks.
     pub(crate) fn expects_restricted_container(&self, id: &DockerNetworkId, name: &str, has_bridge: bool) -> bool {
         self.list_unknown_containers();
+        let needs_full_list = self.containers().needs_full_list_for_join();
+        if needs_full_list && self.list_for_join(ContainerSelection::All).is_err() {
+            return true;
+        }
 
         let has_all_containers = self.containers().has_all_containers();
         if !has_all_containers {

@@ -176,6 +176,14 @@ impl ContainerTracker {
             || lists_network(&self.inherited_networks, id, name)
     }
 
+    /// Whether Join must list all containers itself, just after a subscription. Some are restricted, and they may have
+    /// been connected to other networks while no daemon was listening.
+    pub(crate) fn needs_full_list_for_join(&self) -> bool {
+        let has_restricted =
+            !self.inherited_networks.is_empty() || self.records.values().any(|record| record.stored.is_restricted());
+        has_restricted && self.is_connected() && !self.has_all_containers()
+    }
+
     /// Makes the request for a list. Its answer must come back as an input together with it, which tells the list's
     /// age.
     pub(crate) fn list_request(&self, selection: ContainerSelection, now: Instant) -> ListRequest {

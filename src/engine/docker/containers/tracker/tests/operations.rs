@@ -208,6 +208,9 @@ impl World {
             let unlisted = self.tracker.as_ref().unwrap().unlisted_containers();
             self.list_for_join(unlisted).or_else(|| self.list_for_join(ContainerSelection::NeverStarted));
         }
+        if self.tracker.as_ref().unwrap().needs_full_list_for_join() {
+            self.list_for_join(ContainerSelection::All);
+        }
 
         let tracker = self.tracker.as_ref().unwrap();
         if !tracker.has_all_containers() {
