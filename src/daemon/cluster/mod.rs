@@ -8,7 +8,7 @@
 //! | `peer_queries` | other hosts' queries about traffic |
 //! | `container_queries` | passes queries about Docker's containers between other hosts and the plug-in |
 //! | `identity` | this host's identity, and its keys |
-//! | `driver` | the control port's sockets |
+//! | `driver` | the gossip loop, and the control port's sockets |
 //! | `parking`, `relay` | requests to a host behind NAT: it parks connections, and a public member passes callers on |
 //! | `nat` | hosts behind NAT as the API shows them |
 //! | `protection` | announces this host's link; whether frames to a member are sealed or tagged, as the API shows it |

@@ -62,7 +62,7 @@ struct LabelSettings<'a> {
 /// Whether [`Control::apply_labels`] has called its `store`.
 enum LabelsOutcome {
     Stored,
-    NothingToStore,
+    NoNewLabels,
 }
 
 impl Control {
@@ -79,7 +79,7 @@ impl Control {
         let settings = LabelSettings { labels, rules, rate: *rate };
         match self.apply_labels(id, settings, &|settings| self.store_description(id, told, Some(settings))) {
             Ok(LabelsOutcome::Stored) => Ok(()),
-            Ok(LabelsOutcome::NothingToStore) => {
+            Ok(LabelsOutcome::NoNewLabels) => {
                 self.store_description(id, told, None).map_err(DescribeError::Undescribed)
             }
             Err(e) => {
@@ -97,7 +97,7 @@ impl Control {
         store: &dyn Fn(LabelSettings<'_>) -> Result<(), Error>,
     ) -> Result<LabelsOutcome, Error> {
         if !self.has_settings_to_store(id, settings) {
-            return Ok(LabelsOutcome::NothingToStore);
+            return Ok(LabelsOutcome::NoNewLabels);
         }
 
         if let Err(e) = store(settings) {
@@ -110,7 +110,7 @@ impl Control {
             tracing::debug!("cannot apply an endpoint's labels: {e}");
             let without_labels = LabelSettings { labels: &Labels::new(), ..settings };
             if !self.has_settings_to_store(id, without_labels) {
-                return Ok(LabelsOutcome::NothingToStore);
+                return Ok(LabelsOutcome::NoNewLabels);
             }
             store(without_labels)?;
         }

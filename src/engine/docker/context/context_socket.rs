@@ -56,7 +56,7 @@ impl ContextSocket {
 
         let proxy = Arc::new(DockerProxy::new(dockerd, Some(path), lookups));
         let mut socket = ContextSocket { listener, process: None, proxy };
-        // `keep_process` tries again, and reports the error.
+        // After an error, the job's next call of `keep_process` tries again, and reports it.
         let _ = match earlier {
             Some(process) if process.runs_own_binary() => socket.adopt(process),
             Some(process) => socket.replace(process, data_dir),

@@ -59,7 +59,7 @@ impl ReaderView {
     pub(super) fn inspect(&self, named: &str) -> Option<Value> {
         let found =
             find_by_id_or_name(&self.containers, named, |it| (&it.summary.details.id, &it.summary.details.name));
-        found.map(inspection)
+        found.map(inspect_response)
     }
 
     pub(super) fn network(&self, named: &str) -> Option<&NetworkSummary> {
@@ -150,7 +150,8 @@ fn list_item(container: &VisibleContainer) -> Value {
     })
 }
 
-fn inspection(container: &VisibleContainer) -> Value {
+/// The body of `GET /containers/ID/json`. A port that is only exposed has the value `null`.
+fn inspect_response(container: &VisibleContainer) -> Value {
     let mut ports = serde_json::Map::new();
     for ((number, protocol), sockets) in container.ports() {
         let bindings: Option<Value> = sockets.map(|sockets| {

@@ -17,7 +17,7 @@ pub(super) struct InspectionSchedule {
     asked_at: Option<Instant>,
     failure: Option<(DockerApiError, Backoff)>,
     /// An event or a list has shown a change. If no inspection comes, the next list must describe the container.
-    awaits_next_list: bool,
+    needs_list: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ impl InspectionSchedule {
     /// Asks for an inspection at once, or right after the one that is under way.
     pub(super) fn want_now(&mut self) {
         self.wanted = Some(Urgency::Now);
-        self.awaits_next_list = true;
+        self.needs_list = true;
     }
 
     /// Asks for an inspection when it is this container's turn. Does nothing while one is under way, because that is
@@ -44,8 +44,8 @@ impl InspectionSchedule {
     }
 
     /// Asks for a list in the next round, unless an inspection answers first.
-    pub(super) fn await_next_list(&mut self) {
-        self.awaits_next_list = true;
+    pub(super) fn want_list(&mut self) {
+        self.needs_list = true;
     }
 
     /// Asks for an inspection at this time, or earlier if one is planned already.
@@ -88,7 +88,7 @@ impl InspectionSchedule {
     /// Whether a list must describe the container, because no inspection has followed its last change. Resets that, so
     /// a container that stays locked causes only one list.
     pub(super) fn take_need_for_list(&mut self) -> bool {
-        std::mem::take(&mut self.awaits_next_list)
+        std::mem::take(&mut self.needs_list)
     }
 
     /// Notes that an inspection has begun, which satisfies all wishes so far.
@@ -98,7 +98,7 @@ impl InspectionSchedule {
 
     /// Ends the inspection that is under way, and the retries.
     pub(super) fn on_answer(&mut self) {
-        (self.asked_at, self.failure, self.awaits_next_list) = (None, None, false);
+        (self.asked_at, self.failure, self.needs_list) = (None, None, false);
     }
 
     /// Ends the inspection that is under way, and asks for another.

@@ -192,7 +192,7 @@ impl ContainerRecord {
         if !self.is_older_than(list) {
             // Only the next list tells whether this one is behind, or has a change whose event was lost.
             if self.last_seen.as_ref().is_some_and(|known| known.differs_from_listed(&listed)) {
-                self.inspection.await_next_list();
+                self.inspection.want_list();
             }
             // Even an outdated list adds networks: one too many only costs a neighbour the bridge after a boot.
             return self.stored.add_networks(listed.next_networks());
@@ -220,7 +220,7 @@ impl ContainerRecord {
         // then, as during `docker cp`.
         if listed.runs() && !self.inspection.is_outstanding() {
             self.inspection.want_in_turn();
-            return self.inspection.await_next_list();
+            return self.inspection.want_list();
         }
         let updated = known.updated_by_listed(listed);
         if updated.runs() {
