@@ -56,7 +56,7 @@ fn check_daemon_follows(world: &World) {
             check_readers(world, container, record);
             check_names(world, container);
             check_backend(world, container);
-        } else if world.now >= container.settles_at + POLL_DEADLINE {
+        } else if world.now >= world.faults.locked_settle_at.max(container.settles_at + POLL_DEADLINE) {
             check_readers(world, container, record);
         }
     }

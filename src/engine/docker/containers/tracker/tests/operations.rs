@@ -83,6 +83,7 @@ impl World {
         *end = until.max(*end);
 
         faults.settles_at = faults.settles_at.max(until + aftermath + FAULT_DEADLINE);
+        faults.locked_settle_at = faults.settles_at + POLL_DEADLINE;
         self.story.push((self.now, what, ContainerId::default()));
     }
 

@@ -46,6 +46,9 @@ pub(super) struct Faults {
     pub(super) errors_until: Instant,
     /// By this time the daemon must have got over all faults so far.
     pub(super) settles_at: Instant,
+    /// The same for a locked container: the list that shows a lost event causes an inspection, and only the next one
+    /// describes it.
+    pub(super) locked_settle_at: Instant,
 }
 
 /// What the daemon has asked dockerd.
@@ -110,6 +113,7 @@ impl World {
                 slow_until: now,
                 errors_until: now,
                 settles_at: now,
+                locked_settle_at: now,
             },
             requests: Requests::default(),
             subscription: 0,
