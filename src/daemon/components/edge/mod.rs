@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{Id, InterfaceAddress, ListenSocket, Published, PublishedPortState, ServiceRecord};
@@ -50,6 +50,10 @@ mod process;
 mod shadowed;
 mod termination;
 mod udp_ports;
+
+/// A worker counts the connections of an inherited edge process only once it has read their list. Until then, the
+/// process seems to have none.
+const CONNECTION_COUNT_DELAY: Duration = Duration::from_secs(2);
 
 /// The interface in the edge's namespace.
 const EDGE_TAP_NAME: &str = "vxmesh";
@@ -336,9 +340,10 @@ impl EdgeSupervisor {
     fn reconcile_process(&self, edge: &mut EdgeSupervisorState) {
         if let Some(running) = &edge.running {
             let has_ended = is_hung_up(&running.socket);
+            let are_connections_counted = running.connected_at.elapsed() >= CONNECTION_COUNT_DELAY;
             if has_ended {
                 tracing::error!("the edge process exited, and all external connections were lost: restarting it");
-            } else if running.program.is_own || self.open_connections() > 0 {
+            } else if running.program.is_own || !are_connections_counted || self.open_connections() > 0 {
                 return;
             }
         }
@@ -465,6 +470,7 @@ impl EdgeSupervisor {
 
         Ok(RunningEdge {
             socket: control,
+            connected_at: Instant::now(),
             port_room: link.port_room.clone(),
             link: Some(link),
             program,

@@ -94,6 +94,7 @@ pub(super) type ClosedPorts = BTreeMap<Id, Vec<ClosedPort>>;
 pub(super) struct RunningEdge {
     /// The connection to the edge. The worker has another descriptor of the same socket.
     pub(super) socket: socket2::Socket,
+    pub(super) connected_at: Instant,
     /// The worker's end of the connection, until the data plane knows where published ports lead.
     pub(super) link: Option<EdgeLink>,
     pub(super) port_room: ReportedPortRoom,
