@@ -3,6 +3,8 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum IpFamily {
     V4,
@@ -14,6 +16,11 @@ impl IpFamily {
 
     pub fn of(ip: IpAddr) -> IpFamily {
         if ip.is_ipv4() { IpFamily::V4 } else { IpFamily::V6 }
+    }
+
+    /// 0.0.0.0/0 or ::/0.
+    pub fn all_addresses(self) -> IpNet {
+        if self == IpFamily::V4 { IpNet::V4(Default::default()) } else { IpNet::V6(Default::default()) }
     }
 
     pub fn other(self) -> IpFamily {

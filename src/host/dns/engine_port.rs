@@ -9,8 +9,8 @@ use vxmesh_controlplane::node::{NamespaceId, Sandbox};
 
 use super::address::OtherPorts;
 use super::iptables;
-use super::nftables::Nftables;
 use crate::host::error::Error;
+use crate::host::net::nftables::Nftables;
 use crate::host::sandbox::netns;
 
 /// Our ports at 127.0.0.11: for UDP, and for TCP.

@@ -5,12 +5,14 @@
 //! | [`netlink`] | links, addresses, routes and rules |
 //! | [`underlay`], [`arp`] | the VTEP's address and MTU; address conflict detection |
 //! | `iptables` | runs iptables |
+//! | `nftables` | nftables over netlink, and a filter by address |
 //! | [`ping`] | ICMP echo |
 //! | [`peer_rpc`] | RPCs to other nodes, over Noise |
 
 pub mod arp;
 pub(crate) mod iptables;
 pub mod netlink;
+pub(crate) mod nftables;
 pub mod peer_rpc;
 pub mod ping;
 pub mod underlay;

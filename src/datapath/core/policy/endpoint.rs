@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::action::Action;
 use super::dry_run::WithDryRun;
 use super::matches::RuleMatches;
-use super::rule::{Direction, RuleId};
+use super::rule::{Direction, Rule, RuleId};
 use super::rule_set::{Clause, RuleIndex, RuleKinds, RuleSet};
 use super::scope::AddressScope;
 use super::tag::PeerTag;
@@ -96,6 +96,15 @@ impl EndpointPolicy {
     /// As [`EndpointPolicy::governs`], without the rules in a dry run.
     pub fn enforces(&self, direction: Direction) -> bool {
         self.is_pending || self.kinds(direction).is_enforced
+    }
+
+    /// As [`EndpointPolicy::enforces`], unless the rules only say that `any` is allowed.
+    pub fn restricts(&self, direction: Direction) -> bool {
+        self.is_pending || self.kinds(direction).restrict()
+    }
+
+    pub fn rules(&self) -> impl Iterator<Item = &Rule> {
+        self.sets.iter().flat_map(|set| set.rules())
     }
 
     /// Whether verdicts depend on the names or labels of other endpoints.

@@ -18,6 +18,7 @@
 //! | `dry_run`, `matches` | the rules that match a connection, with and without those in a dry run |
 //! | `endpoint` | the rule sets of one endpoint, and its verdicts |
 //! | `other_family` | the clients that may reach an endpoint by an address family that it lacks |
+//! | `refused_clients` | the outside clients whom ingress rules refuse, as ranges for the kernel's firewall |
 //!
 //! `controlplane::node::rules` keeps rules in the cluster's entries, and `controlplane::tables::policy` puts them into
 //! the plan.
@@ -31,6 +32,7 @@ mod matches;
 mod other_family;
 mod parse;
 mod presets;
+mod refused_clients;
 mod rule;
 mod rule_set;
 mod scope;
@@ -48,6 +50,7 @@ pub use self::lan::LanSubnets;
 pub use self::other_family::OtherFamilyClients;
 pub use self::parse::{WrittenTarget, parse_rule_targets, parse_targets};
 pub use self::presets::PRESETS;
+pub use self::refused_clients::{PortClass, RefusedClients, refused_clients};
 pub use self::rule::{Direction, Rule, RuleId, RuleSpec, Subject};
 pub use self::rule_set::RuleSet;
 pub use self::tag::PeerTag;

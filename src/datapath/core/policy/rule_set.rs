@@ -40,7 +40,10 @@ pub(super) struct RuleKinds {
     pub(super) allows: WithDryRun<bool>,
     /// Whether some port of all servers on the internet is allowed.
     pub(super) allows_internet: WithDryRun<bool>,
+    /// Whether an enforced rule allows all ports of `any`.
+    allows_any: bool,
     pub(super) denies: bool,
+    enforces_denies: bool,
     /// Whether some rule is not a dry run.
     pub(super) is_enforced: bool,
     /// Whether an enforced deny can match an endpoint of the same network.
@@ -62,7 +65,9 @@ impl RuleKinds {
         RuleKinds {
             allows: flag_of(rule, allows),
             allows_internet: flag_of(rule, allows && is_internet),
+            allows_any: allows && !rule.dry_run && *peer == Peer::Any && rule.target.ports == Ports::ALL,
             denies: !allows,
+            enforces_denies: !allows && !rule.dry_run,
             is_enforced: !rule.dry_run,
             denies_peers: !allows && !rule.dry_run && (has_tags || matches!(peer, Peer::Prefix(_))),
             has_tags,
@@ -71,11 +76,18 @@ impl RuleKinds {
         }
     }
 
+    /// Whether the rules close anything. Those in a dry run do not, and neither does an allowlist with `any`.
+    pub(super) fn restrict(self) -> bool {
+        self.enforces_denies || (self.allows.enforced && !self.allows_any)
+    }
+
     pub(super) fn or(self, other: RuleKinds) -> RuleKinds {
         RuleKinds {
             allows: self.allows.zip(other.allows, |a, b| a || b),
             allows_internet: self.allows_internet.zip(other.allows_internet, |a, b| a || b),
+            allows_any: self.allows_any || other.allows_any,
             denies: self.denies || other.denies,
+            enforces_denies: self.enforces_denies || other.enforces_denies,
             is_enforced: self.is_enforced || other.is_enforced,
             denies_peers: self.denies_peers || other.denies_peers,
             has_tags: self.has_tags || other.has_tags,
@@ -129,6 +141,11 @@ impl RuleSet {
 
     pub fn is_pending(&self) -> bool {
         self.is_pending
+    }
+
+    /// As [`EndpointPolicy::restricts`](super::EndpointPolicy::restricts), for these rules alone.
+    pub fn restricts(&self, direction: Direction) -> bool {
+        self.is_pending || self.index(direction).kinds.restrict()
     }
 
     pub(super) fn index(&self, direction: Direction) -> &RuleIndex {

@@ -12,13 +12,14 @@
 
 use std::net::IpAddr;
 
-use libc::c_int;
+use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::wire::frame::protocol;
 
-use super::message::*;
-use super::{DNS_NFT_CHAIN, Nftables, nat_chain};
+use super::{DNS_NFT_CHAIN, nat_chain};
 use crate::host::dns::address::RESOLVER_PORT;
 use crate::host::error::Error;
+use crate::host::net::nftables::Nftables;
+use crate::host::net::nftables::message::*;
 
 const BRIDGE_NFT_TABLE: &str = "vxmesh-bridges";
 /// The SO_MARK of the daemon's own queries to a bridge's resolver, which the rules let pass.
@@ -35,53 +36,32 @@ pub(in crate::host::dns) struct DnsRedirect {
 
 /// Replaces all rules in one transaction. Call this on a thread in the sandbox's namespace.
 pub(in crate::host::dns) fn replace(redirects: &[DnsRedirect]) -> Result<(), Error> {
-    let nftables = Nftables::open()?;
-    let mut all = Vec::new();
-    for family in [libc::NFPROTO_IPV4, libc::NFPROTO_IPV6] {
-        // The kernel refuses to delete a missing table.
-        let mut requests = [libc::NFT_MSG_NEWTABLE, libc::NFT_MSG_DELTABLE].map(own_table).to_vec();
-        let of_family: Vec<_> = redirects.iter().filter(|redirect| family_of(redirect.resolver) == family).collect();
+    let mut requests = Vec::new();
+    for family in IpFamily::BOTH {
+        let table = NftTable { family, name: BRIDGE_NFT_TABLE };
+        let of_family: Vec<_> = redirects.iter().filter(|it| IpFamily::of(it.resolver) == family).collect();
+
+        requests.push(table.deletion());
         if !of_family.is_empty() {
-            requests.extend([own_table(libc::NFT_MSG_NEWTABLE), nat_chain(BRIDGE_NFT_TABLE)]);
+            requests.extend([table.creation(), nat_chain(table)]);
         }
         for redirect in of_family {
             let [udp, tcp] = redirect.ports;
-            requests.extend([rule(redirect, protocol::UDP, udp), rule(redirect, protocol::TCP, tcp)]);
+            requests.extend([rule(table, redirect, protocol::UDP, udp), rule(table, redirect, protocol::TCP, tcp)]);
         }
-
-        // `struct nfgenmsg` begins with the family.
-        for request in &mut requests {
-            request[NFT_NLMSGHDR_LEN] = family as u8;
-        }
-        all.extend(requests);
     }
-    nftables.commit(&all)
-}
-
-fn family_of(ip: IpAddr) -> c_int {
-    if ip.is_ipv4() { libc::NFPROTO_IPV4 } else { libc::NFPROTO_IPV6 }
-}
-
-fn own_table(kind: c_int) -> Vec<u8> {
-    table(kind, BRIDGE_NFT_TABLE)
+    Nftables::open()?.commit_dns_rules(&requests)
 }
 
 /// One DNAT rule, as the module's page shows it.
-fn rule(redirect: &DnsRedirect, protocol: u8, port: u16) -> Vec<u8> {
-    let destination_address = if redirect.resolver.is_ipv4() { IPV4_DESTINATION } else { IPV6_DESTINATION };
+fn rule(table: NftTable, redirect: &DnsRedirect, protocol: u8, port: u16) -> Vec<u8> {
+    let (_, destination_address) = address_fields(table.family);
     let expressions = [
         compare_meta(libc::NFT_META_MARK, libc::NFT_CMP_NEQ, &BRIDGE_QUERY_MARK.to_ne_bytes()),
         compare(destination_address, libc::NFT_CMP_EQ, &octets(redirect.resolver)),
-        compare_meta(libc::NFT_META_L4PROTO, libc::NFT_CMP_EQ, &[protocol]),
+        compare_protocol(libc::NFT_CMP_EQ, protocol),
         compare(DESTINATION_PORT, libc::NFT_CMP_EQ, &RESOLVER_PORT.to_be_bytes()),
-        dnat(family_of(redirect.to), &octets(redirect.to), port),
+        dnat(redirect.to, port),
     ];
-    new_rule(BRIDGE_NFT_TABLE, DNS_NFT_CHAIN, &expressions)
-}
-
-fn octets(ip: IpAddr) -> Vec<u8> {
-    match ip {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    }
+    table.new_rule(DNS_NFT_CHAIN, &expressions)
 }
