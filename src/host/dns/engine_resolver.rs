@@ -6,7 +6,8 @@
 //!
 //! Docker's resolver also gets the names that an earlier network of the container has: see [`super::engine_names`].
 //!
-//! Under rules about names, Docker's resolver is out of the path: we ask upstream ourselves.
+//! Under rules about names, Docker's resolver is out of the path: we answer the names on its networks from what dockerd
+//! has described, and ask upstream ourselves.
 
 use std::io;
 use std::net::SocketAddr;
@@ -236,7 +237,7 @@ impl EngineRelay {
     async fn await_route(&self, transport: DnsTransport, query: &[u8]) -> EngineRoute {
         self.service.gates.settle(&self.client).await;
         if self.service.gates.confines(&self.client) {
-            self.service.engine_names.settle_links(self.redirect.identity, query).await;
+            self.service.engine_names.settle_engine_names(self.redirect.identity, query).await;
         } else {
             self.service.engine_names.settle(self.redirect.identity, query).await;
         }

@@ -1,7 +1,7 @@
 //! Answers the DNS queries of all sandboxes from the published zones, and forwards the rest to upstream resolvers.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -150,8 +150,8 @@ impl DnsResponder {
         verdict
     }
 
-    /// Answers from a container's links first, and then from its `view`. An answer from a link opens nothing in the
-    /// firewall, even if a rule by domain name allows the alias.
+    /// Answers with [`DnsResponder::engine_addresses`] first, and then from the client's `view`. The former open nothing
+    /// in the firewall, even if a rule by domain name allows the name.
     fn answer(
         &self,
         client: &DnsClient,
@@ -160,13 +160,23 @@ impl DnsResponder {
         message: &[u8],
         seed: u64,
     ) -> DnsVerdict {
-        if let DnsClient::Sandbox(sandbox) = client
-            && let Some(addresses) = self.engine_names.resolve_link(*sandbox, message)
+        if let Some(addresses) = self.engine_addresses(client, message)
             && let Some(answer) = dns::answer_with(&addresses, transport, message, seed)
         {
             return DnsVerdict::Answer(answer);
         }
         dns::answer(view, transport, message, seed)
+    }
+
+    /// The addresses for a container's link. Where rules have blocked Docker's resolver, also those for a name on one of
+    /// Docker's own networks.
+    fn engine_addresses(&self, client: &DnsClient, message: &[u8]) -> Option<Vec<IpAddr>> {
+        let DnsClient::Sandbox(sandbox) = client else { return None };
+        let linked = self.engine_names.resolve_link(*sandbox, message);
+        if linked.is_none() && self.gates.confines(client) {
+            return self.engine_names.resolve_on_bridge(*sandbox, message);
+        }
+        linked
     }
 
     /// What a client would get if it had no links. `None` if we would forward or drop the message.

@@ -79,13 +79,8 @@ pub(super) fn report_beside_docker(
 
     let rivals = listed(rivals);
     let on_bridge = listed(holders.iter().filter(|it| it.network == *bridge).map(|it| &it.container.name));
-    let is_confined = source.interfaces.iter().any(|(endpoint, _)| control.dns.confines(endpoint.id));
     let found = match source.interface_in_subnet_of(address) {
         None => format!("while no {name} runs on {bridge}, the name means {rivals}: use {name}.{bridge}"),
-        Some(_) if is_confined => format!(
-            "{name} means {rivals}, not {on_bridge} on {bridge}, because domain rules block Docker's resolver: make \
-             {bridge} a vxmesh network"
-        ),
         Some(_) => format!("{name} means {rivals}, not {on_bridge} on {bridge}: for that one, use {name}.{bridge}"),
     };
     steps.impaired(StepKind::Name, found);

@@ -208,16 +208,18 @@ impl EngineNames {
         self.wait_while(|described| self.must_wait_for_description(described, sandbox, query)).await;
     }
 
-    /// Holds back a query for a name that may be a link's alias, until dockerd has described the container that asks.
-    /// It replaces [`EngineNames::settle`] where rules have blocked Docker's resolver, so that only links matter.
-    pub(super) async fn settle_links(&self, sandbox: NamespaceId, query: &[u8]) {
+    /// Holds back a query for a name that may be a link's alias or on one of Docker's own networks, until dockerd has
+    /// described the container that asks. It replaces [`EngineNames::settle`] where rules have blocked Docker's
+    /// resolver, so that we answer those names.
+    pub(super) async fn settle_engine_names(&self, sandbox: NamespaceId, query: &[u8]) {
         let Some(name) = name_in_address_query(query) else { return };
-        // After a restart, any name without a dot may be a link. But nothing waits for a dockerd that never answered.
-        let may_be_link = |described: &DescribedContainers| {
+        // After a restart, any name without a dot may be one. But nothing waits for a dockerd that never answered.
+        let may_be_engines = |described: &DescribedContainers| {
             let is_being_listed = described.last_answer.is_some() && self.first_list_deadline(described).is_some();
-            described.link_aliases.contains(&name) || (is_being_listed && !name.contains('.'))
+            let is_on_bridge = names_in(&name).any(|(name, _)| described.ids_by_name.contains_key(name));
+            is_on_bridge || described.link_aliases.contains(&name) || (is_being_listed && !name.contains('.'))
         };
-        self.wait_while(|described| may_be_link(described) && self.is_undescribed(described, sandbox)).await;
+        self.wait_while(|described| may_be_engines(described) && self.is_undescribed(described, sandbox)).await;
     }
 
     /// Waits while `is_undecided` holds. Gives up after [`DESCRIPTION_TIMEOUT`] or, while the first list of containers
@@ -251,6 +253,24 @@ impl EngineNames {
         client.networks.iter().flat_map(|network| described.holders_on(network, &name)).collect()
     }
 
+    /// Answers a query in place of Docker's resolver: the addresses that its name has on the first of a sandbox's
+    /// networks that is Docker's own and has it. `None` if there is none, or if the name means something on ours.
+    pub(super) fn resolve_on_bridge(&self, sandbox: NamespaceId, query: &[u8]) -> Option<Vec<IpAddr>> {
+        let name = name_in_address_query(query)?;
+        let sandboxes = self.sandboxes.load();
+        let ours = sandboxes.get(&sandbox)?;
+        if ours.iter().any(|our| our.zone.has(&name)) && !self.comes_first(sandbox, query) {
+            return None;
+        }
+
+        let described = self.described.borrow();
+        let client = ours.iter().find_map(|our| described.by_endpoint.get(&our.endpoint))?;
+        names_in(&name).find_map(|(name, network_name)| {
+            let is_meant = |it: &&JoinedNetwork| network_name.is_none_or(|meant| it.name.eq_ignore_ascii_case(meant));
+            client.networks.iter().filter(is_meant).find_map(|network| described.addresses_on(network, name))
+        })
+    }
+
     /// Until when queries wait for the first list. `None` if it is there, or dockerd has been silent for too long.
     fn first_list_deadline(&self, described: &DescribedContainers) -> Option<Instant> {
         let deadline = described.last_answer.unwrap_or(self.started) + DESCRIPTION_TIMEOUT;
@@ -282,6 +302,12 @@ impl EngineNames {
         let has_rival = described.ids_by_name.contains_key(&name) || described.link_aliases.contains(&name);
         has_undescribed_endpoint && (awaits_first_list || has_rival)
     }
+}
+
+/// The ways in which Docker's resolver reads a name, in its order: as a container's, and as `CONTAINER.NETWORK`.
+fn names_in(name: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
+    let qualified = name.rmatch_indices('.').map(|(at, _)| (&name[..at], Some(&name[at + 1..])));
+    [(name, None)].into_iter().chain(qualified)
 }
 
 /// A sandbox's endpoints whose networks have `name`. Empty if one of those networks keeps the name in any case.
@@ -327,6 +353,14 @@ impl DescribedContainers {
                 }
             }
         }
+    }
+
+    /// The addresses on `network` of the containers that have `name` there. `None` if none has.
+    fn addresses_on(&self, network: &JoinedNetwork, name: &str) -> Option<Vec<IpAddr>> {
+        let holders = self.holders_on(network, name);
+        let places = holders.iter().flat_map(|holder| &holder.container.networks).filter(|it| it.id == network.id);
+        let addresses: Vec<IpAddr> = places.flat_map(|place| &place.addresses).copied().collect();
+        Some(addresses).filter(|addresses| !addresses.is_empty())
     }
 
     /// The containers that have `name` on `network`.

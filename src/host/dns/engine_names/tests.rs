@@ -300,8 +300,8 @@ async fn a_new_container_waits_for_its_description_if_the_name_may_be_its_link()
     let names = front_among(&[]);
     names.expect_links(["wiki".to_owned()].into());
     assert!(names.is_undecided(FRONT, &query("wiki")));
-    assert!(names.settle_links(FRONT, &query("wiki")).now_or_never().is_none());
-    assert!(names.settle_links(FRONT, &query("app")).now_or_never().is_some());
+    assert!(names.settle_engine_names(FRONT, &query("wiki")).now_or_never().is_none());
+    assert!(names.settle_engine_names(FRONT, &query("app")).now_or_never().is_some());
 }
 
 #[test]
