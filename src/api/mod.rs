@@ -146,7 +146,7 @@ pub use nat::{BehindNat, NatPath};
 pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
 pub use path::{DataPath, EndpointPing, FrameProtection, Ping, PingDetails, ProbeLoss};
 
-pub(crate) use peer_query::{PeerQuery, UnderlayAnswer};
+pub(crate) use peer_query::{EnforcementReport, PeerQuery, UnderlayAnswer};
 pub use policy::{
     AttachWithPolicy, NetworkWithRules, Policy, PolicyChange, PolicyChanged, PolicyCheck, PolicyDecision, PolicyFilter,
     PolicyRule, PolicySuggestions, StaticHosts,

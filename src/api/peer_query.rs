@@ -2,6 +2,7 @@
 //! They are not part of the HTTP API.
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 use vxmesh_controlplane::tables::Id;
@@ -58,6 +59,24 @@ pub(crate) enum PeerQuery {
     Containers(ContainerQuery),
     /// Says that the sender's last answer to [`PeerQuery::Containers`] is outdated. Returns `null`.
     ContainersChanged,
+    /// Has the receiver put its rules in force in its containers' namespaces. Returns its [`EnforcementReport`]s.
+    EnforceRules,
+}
+
+/// How far the rules of a container hold on its interfaces that are not vxmesh's.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct EnforcementReport {
+    pub(crate) endpoints: Vec<Id>,
+    /// Whether its way out has been moved from Docker's bridges to vxmesh.
+    pub(crate) holds_egress: bool,
+    /// Whether the clients of the ports that Docker has opened are filtered.
+    pub(crate) holds_ingress: bool,
+    /// The addresses of the other containers on its bridges, to which no rule applies.
+    pub(crate) neighbours: Vec<RangeInclusive<IpAddr>>,
+    /// The one of `problems` that says how it gets around its egress rules.
+    pub(crate) egress_bypass: Option<String>,
+    pub(crate) problems: Vec<String>,
 }
 
 /// How the receiver of [`PeerQuery::Underlay`] sees the path.

@@ -58,9 +58,10 @@ fn diagnoses_on_any_host_say_that_dockers_bridge_bypasses_vxmesh() {
 
     a_note_names_the_containers_that_see_ipv6_clients_as_the_gateway(&underlay, &host);
 
-    // Until a restart, later rules apply only to IPv6 egress and within the network.
+    // Later rules hold on the bridge too, and any host knows that.
     host.run("vxmesh policy deny both any; vxmesh policy deny --ingress both any");
-    expect(&other, "policy check --ingress both 192.0.2.250:53/udp", 0, "restart the container");
+    expect(&other, "policy check --ingress both 192.0.2.250:53/udp", 1, "is refused by rule");
+    expect(&other, "policy check both 192.0.2.250:80", 1, "is refused by rule");
     expect(&other, "policy check both '[2001:db8::1]:80'", 1, "is refused by rule");
 
     // The advice works.

@@ -16,6 +16,7 @@
 //! | [`readers`] | the read-only Docker API, with the containers of all hosts |
 //! | [`recreated`] | networks that are removed and created again |
 //! | [`options`] | Docker's commands and options beside those of tutorials |
+//! | [`beside_bridge`] | rules of a container that is also on one of Docker's bridges |
 //! | [`beside_docker`] | dockerd's bridges, resolver, firewall and socket |
 //! | [`same_as_bridge`] | Compose projects work the same when their shared network becomes vxmesh's |
 //! | [`beside_swarm`] | subnets, ports and names that vxmesh shares with Swarm |
@@ -40,6 +41,7 @@
 extern crate support;
 
 mod backends;
+mod beside_bridge;
 mod beside_docker;
 mod beside_swarm;
 mod bridge_diagnoses;

@@ -64,14 +64,10 @@ fn plain_docker(number: u8) {
     host.wait_problem("label_without_network", &["stray"]);
     host.wait_problem("label_not_in_force", &["sidecar", "vxmesh.deny", "shares another container's network"]);
     assert!(!host.has_problem("label*", &["freed"]));
-    for verb in ["status", "policy ls"] {
-        eventually(
-            &host,
-            &format!("vxmesh {verb} 2>&1 | grep 'container old can bypass its rules through another interface'"),
-        );
-    }
-    host.run("vxmesh policy check old 192.0.2.9:81 | grep 'can bypass the rules'");
-    // As the problem advises.
+    // A container that was started without rules has Docker's bridge, and obeys them there.
+    assert!(!host.try_run("docker exec old ping -c 1 -w 1 192.0.2.9").status.success());
+    host.run("vxmesh policy check old 192.0.2.9:81 | grep 'is refused'");
+    assert!(!host.has_problem("bypass_by_interface", &[]));
     host.run("docker restart -t 0 old");
     assert!(!host.try_run("docker exec old ping -c 1 -w 1 192.0.2.9").status.success());
     host.run(&format!("{create} later; docker network connect later old; docker network disconnect bridged old"));

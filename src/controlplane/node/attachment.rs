@@ -1,6 +1,8 @@
 //! The local side of an endpoint: its network namespace, interface and TAP mode.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -11,7 +13,7 @@ use vxmesh_datapath::core::tap_kind::TapKind;
 use vxmesh_datapath::wire::mac::Mac;
 
 use super::given_settings::GivenSettings;
-use crate::tables::{EndpointRecord, Id, Origin, Sandbox};
+use crate::tables::{EndpointRecord, Id, Origin, Protocol, Sandbox};
 
 /// Identifies a network namespace while it exists, by its nsfs inode (namespaces(7)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -85,6 +87,56 @@ pub struct LabelledBackend {
     pub health: BackendHealth,
 }
 
+/// Consecutive ports of a container that Docker itself publishes, through one of its bridges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BridgePorts {
+    /// The host's address. An unspecified one stands for all of its family.
+    pub address: IpAddr,
+    pub protocol: Protocol,
+    /// The first port on the host.
+    pub published: u16,
+    /// The first and the last port in the container.
+    pub target: u16,
+    pub last_target: u16,
+}
+
+impl BridgePorts {
+    /// Joins the consecutive ones among `ports`.
+    pub fn joined(ports: BTreeSet<BridgePorts>) -> Vec<BridgePorts> {
+        let mut runs: Vec<BridgePorts> = Vec::new();
+        for next in ports {
+            match runs.last_mut().filter(|run| run.is_followed_by(&next)) {
+                Some(run) => run.last_target = next.last_target,
+                None => runs.push(next),
+            }
+        }
+        runs
+    }
+
+    fn is_followed_by(&self, next: &BridgePorts) -> bool {
+        (self.address, self.protocol) == (next.address, next.protocol)
+            && self.last_target.checked_add(1) == Some(next.target)
+            && self.on_host(self.last_target).checked_add(1) == Some(next.published)
+    }
+
+    pub fn targets(&self) -> RangeInclusive<u16> {
+        self.target..=self.last_target
+    }
+
+    /// The container's port behind a socket of the host, if that is one of these.
+    pub fn target_behind(&self, at: SocketAddr, protocol: u8) -> Option<u16> {
+        let has_address =
+            self.address == at.ip() || (self.address.is_unspecified() && self.address.is_ipv4() == at.is_ipv4());
+        let target = self.target.checked_add(at.port().checked_sub(self.published)?)?;
+        (has_address && self.protocol.number() == protocol && target <= self.last_target).then_some(target)
+    }
+
+    /// The host's port for one of [`BridgePorts::targets`].
+    pub fn on_host(&self, target: u16) -> u16 {
+        self.published.saturating_add(target.saturating_sub(self.target))
+    }
+}
+
 /// The interface of an endpoint of this host. Stored beside the endpoint's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
@@ -117,6 +169,13 @@ pub struct Attachment {
     /// Whether the engine's own bridge has the container's default route, for IPv4 only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub engine_bridge: bool,
+    /// The container's ports that Docker has opened.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bridge_ports: Vec<BridgePorts>,
+    /// Whether the container's traffic on Docker's bridges waits for its labels too. Join must have identified the
+    /// container for that, or a label would cost its neighbours their first connections.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pauses_bridges: bool,
     #[serde(default, rename = "bridge_loss", skip_serializing_if = "NeighbourEffect::is_none")]
     pub neighbour_effect: NeighbourEffect,
     /// Whether the container may reach this host's addresses, because its user has named `host-gateway`.

@@ -77,7 +77,7 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::peer_guard::TagLock;
 
 pub(crate) use self::allocation::lowest_address;
-pub use self::attachment::{Attachment, EngineLabels, LabelledBackend, NamespaceId, NeighbourEffect};
+pub use self::attachment::{Attachment, BridgePorts, EngineLabels, LabelledBackend, NamespaceId, NeighbourEffect};
 pub use self::container_identity::ContainerIdentity;
 pub use self::container_rules::EndpointPolicy;
 pub use self::departure::LeaveAttempt;

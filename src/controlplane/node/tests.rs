@@ -122,6 +122,8 @@ fn attachment(ifname: &str) -> Attachment {
         guest: None,
         engine: false,
         engine_bridge: false,
+        bridge_ports: Vec::new(),
+        pauses_bridges: false,
         neighbour_effect: Default::default(),
         host_gateway: false,
         backend: None,

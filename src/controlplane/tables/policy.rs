@@ -1,13 +1,13 @@
 //! Rules and labels in the tables: their changes, and their lookups.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::plan::{EgressDenyList, hides_client};
 use vxmesh_datapath::core::policy::{
-    Attempt, Direction, EndpointPolicy, Labels, LanSubnets, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, Rule,
-    RuleId, RuleSet, Subject,
+    Action, Attempt, Direction, EndpointPolicy, Labels, LanSubnets, Neighborhood, Peer, PeerPlace, PeerTag,
+    PolicyVerdict, Rule, RuleId, RuleSet, Subject,
 };
 use vxmesh_datapath::wire::mac::Mac;
 
@@ -141,6 +141,31 @@ impl Tables {
     /// Whether an endpoint obeys any rules: its own, or those of its service, labels or network.
     pub fn has_rules(&self, endpoint: &EndpointRecord) -> bool {
         self.policy.sets_of(endpoint).next().is_some()
+    }
+
+    /// Whether an endpoint's rules close anything in a direction: see [`EndpointPolicy::restricts`].
+    pub fn restricts(&self, endpoint: &EndpointRecord, direction: Direction) -> bool {
+        self.compile_policy(endpoint).is_some_and(|policy| policy.restricts(direction))
+    }
+
+    /// Whether they do so in either direction.
+    pub fn restricts_any(&self, endpoint: &EndpointRecord) -> bool {
+        self.restricts(endpoint, Direction::Egress) || self.restricts(endpoint, Direction::Ingress)
+    }
+
+    /// Whether an endpoint's rules admit a container of which nothing is known, because it comes through a port that
+    /// Docker has opened. It counts as the gateway, and as anybody whom a rule denies by name.
+    pub fn admits_unknown_container(&self, endpoint: &EndpointRecord, protocol: u8, port: u16) -> bool {
+        let denies_container = |rule: &Rule| {
+            let is_container = matches!(rule.target.peer, Peer::Name(_) | Peer::Network(_) | Peer::Label(..));
+            let is_enforced_deny = rule.action == Action::Deny && rule.direction == Direction::Ingress && !rule.dry_run;
+            is_container && is_enforced_deny && rule.target.ports.contains(protocol, port)
+        };
+        let peer = Ipv4Addr::LOCALHOST.into();
+        let as_gateway = Attempt { direction: Direction::Ingress, peer, mac: None, protocol, port, names: &[] };
+
+        let mut rules = self.rule_sets_of(endpoint).flat_map(|(_, set)| set.rules());
+        !rules.any(denies_container) && self.judge_outside_client(endpoint, &as_gateway).passes()
     }
 
     pub fn has_label_rules(&self) -> bool {

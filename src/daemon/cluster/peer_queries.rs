@@ -46,6 +46,9 @@ impl Control {
             PeerQuery::Probe(query) => self.answer_probe_query(peer, query).await,
             PeerQuery::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),
 
+            // Rules.
+            PeerQuery::EnforceRules => blocking(move || json(control.enforce_rules_here())).await,
+
             // Traffic.
             PeerQuery::TrafficReport { query, max_links } => {
                 blocking(move || json(control.observer.traffic(&query, max_links))).await

@@ -35,6 +35,7 @@ impl Control {
         outcome.warnings.extend(self.run_steps(&steps)?);
         if steps.iter().any(|(_, step)| matches!(step, ManifestStep::ChangeRules(_))) {
             outcome.notes.extend(self.spread_rules());
+            outcome.warnings.extend(self.await_enforcement(&[]));
         }
 
         let node = &self.lock().node;

@@ -342,6 +342,8 @@ impl Control {
             resolv_conf,
             engine: false,
             engine_bridge: false,
+            bridge_ports: Vec::new(),
+            pauses_bridges: false,
             neighbour_effect: Default::default(),
             host_gateway: false,
             backend: None,

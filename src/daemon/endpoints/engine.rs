@@ -70,6 +70,8 @@ pub struct EngineEndpoint {
     pub rate: Bandwidth,
     /// Whether the container's traffic must wait for its labels.
     pub awaits_labels: bool,
+    /// Whether its traffic on the engine's bridges must wait too.
+    pub pauses_bridges: bool,
 }
 
 /// The interface of a [`EngineEndpoint`], on the host.
@@ -271,6 +273,8 @@ impl Control {
             engine: true,
             origin: None,
             engine_bridge: plug.engine_bridge,
+            bridge_ports: Vec::new(),
+            pauses_bridges: plug.pauses_bridges,
             neighbour_effect: plug.neighbour_effect.clone(),
             host_gateway: false,
             backend: None,
@@ -396,6 +400,26 @@ impl Control {
             Ok(own_link(&netlink, &attachment, &endpoint)?.inspect(|link| netlink.without_qdisc(link)))
         })?;
         link.map_or(Ok(()), |link| self.store_interface(id, link.name))
+    }
+
+    /// Puts the rules of an endpoint's container in force on the engine's bridges, after the engine has given it an
+    /// interface there. Does nothing if the container has no rules, or no namespace yet. Blocks.
+    pub(crate) fn guard_bridges_of(&self, id: &Id) -> Result<(), Error> {
+        let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
+        let is_paused = attachment.pauses_bridges && attachment.labels == EngineLabels::Awaited;
+        if !is_paused && !self.lock().node.tables.has_rules(&endpoint) {
+            return Ok(());
+        }
+        let Some(namespace) = netns::of_engine(&attachment)?.filter(|found| found.id() != self.own.id()) else {
+            return Ok(());
+        };
+
+        // `note_interface` may be a moment behind.
+        if attachment.namespace != namespace.id() {
+            self.record_namespace(id, namespace.id());
+        }
+        self.sandboxes.revisit(namespace.id());
+        Ok(())
     }
 
     /// Records that the interface of endpoint `id` is now in `namespace`, and asks for a new forwarding plan.

@@ -288,7 +288,7 @@ async fn finish_restore(control: &Arc<Control>, resumed: Vec<ResumedTap>) -> Res
         control.restore_sandboxes(&resumed);
         // In the background: with many containers, the visits would delay the API.
         let visiting = control.clone();
-        control.runtime.spawn_blocking(move || visiting.sandboxes.delete_unneeded_reply_rules());
+        control.runtime.spawn_blocking(move || visiting.sandboxes.clean_up_after_restart());
 
         // Last, so that the probe does not lengthen a restart's outage.
         if control.options.big_tcp == OffloadMode::Auto {

@@ -1,5 +1,6 @@
-//! Finds the containers whose IPv4 egress and published ports use Docker's bridge. vxmesh neither sees nor filters
-//! that traffic, so a diagnosis must not judge it. Also finds those that have lost the bridge to a neighbour.
+//! Finds the containers whose IPv4 egress and published ports Docker has given to a bridge. Unless their host says
+//! that it enforces their rules there, a diagnosis must not judge that traffic. Also finds those that have lost the bridge
+//! to a neighbour.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,6 +13,9 @@ use vxmesh_datapath::core::policy::Subject;
 
 use super::peer_query::PeerQuery;
 use super::state::DaemonShared;
+
+/// Docker's bridge for containers that get no gateway from vxmesh. dockerd creates it after the first such Join.
+pub(crate) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// Any rule keeps a container off the bridge, and this one refuses nothing.
 pub(in crate::daemon) const LEAVE_BRIDGE_BY_LABEL: &str =

@@ -14,6 +14,9 @@ impl Release {
     /// The first release that seals frames across the internet, and tags plain ones.
     pub const WITH_PEER_GUARDS: Release = Release(0, 11);
 
+    /// The first release whose rules hold on Docker's bridges.
+    pub const WITH_BRIDGE_GUARDS: Release = Release(0, 11);
+
     /// Parses a version such as `0.2.0`. Anything unparsable counts as 0.1.
     pub fn of(program: &str) -> Release {
         let mut numbers = program.split('.').map_while(|part| part.parse().ok());

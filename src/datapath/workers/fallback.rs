@@ -103,8 +103,9 @@ pub(super) fn kernel_version(release: &str) -> [u32; 3] {
     [(); 3].map(|()| numbers.next().and_then(|number| number.parse().ok()).unwrap_or(0))
 }
 
-/// For messages only: on a later kernel, a feature is missing for another reason than the version.
-pub(super) fn is_kernel_before(version: &str) -> bool {
+/// Whether the running kernel is older than `version`. Where a feature can be tried, use this only for messages: on a
+/// later kernel, it may be missing for another reason.
+pub fn is_kernel_before(version: &str) -> bool {
     nix::sys::utsname::uname().is_ok_and(|it| kernel_version(&it.release().to_string_lossy()) < kernel_version(version))
 }
 

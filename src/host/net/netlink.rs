@@ -8,6 +8,7 @@ mod configure;
 mod host_port;
 mod lan;
 mod reply_routes;
+mod route_override;
 mod route_watch;
 mod routes;
 pub(in crate::host) mod socket;
@@ -34,6 +35,7 @@ use vxmesh_datapath::wire::mac::Mac;
 
 use crate::host::error::{Error, failed};
 pub(crate) use reply_routes::{ReplyNeeds, ReplyPorts};
+pub(crate) use route_override::{BridgeLink, MovedTraffic, RouteOverride, WayOut, can_route_by_port};
 pub(crate) use route_watch::{RouteExcerpt, RouteWatch};
 pub(crate) use routes::DefaultRoutePriority;
 pub use routes::KernelRoute;
@@ -75,6 +77,10 @@ pub struct KernelLink {
     pub master: Option<u32>,
     /// Whether the interface is a veth or a TAP, by which containers and VMs are plugged in.
     pub veth_or_tap: bool,
+    /// The index of a veth's other end, in the namespace of that end (IFLA_LINK).
+    pub peer: Option<u32>,
+    /// IFLA_GROUP.
+    pub group: u32,
     /// IFLA_IFALIAS.
     pub alias: Option<String>,
 }
@@ -426,6 +432,8 @@ fn link(message: LinkMessage) -> KernelLink {
         bridge: false,
         master: None,
         veth_or_tap: false,
+        peer: None,
+        group: 0,
         alias: None,
     };
 
@@ -434,6 +442,8 @@ fn link(message: LinkMessage) -> KernelLink {
             LinkAttribute::IfName(name) => link.name = name,
             LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
+            LinkAttribute::Link(index) => link.peer = Some(index),
+            LinkAttribute::Group(group) => link.group = group,
             LinkAttribute::Controller(index) => link.master = Some(index),
             LinkAttribute::Address(bytes) if bytes.len() == 6 => link.mac = Mac::read(&bytes),
             LinkAttribute::LinkInfo(info) => {

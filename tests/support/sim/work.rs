@@ -268,6 +268,8 @@ pub(super) fn attachment(random: [u8; 32]) -> Attachment {
         guest: None,
         engine: false,
         engine_bridge: false,
+        bridge_ports: Vec::new(),
+        pauses_bridges: false,
         neighbour_effect: Default::default(),
         host_gateway: false,
         backend: None,

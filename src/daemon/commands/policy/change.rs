@@ -56,6 +56,7 @@ impl Control {
         let mut changed = self.change(|state| Ok(apply(&mut state.node, self.now(), &subjects, change)?))?;
         changed.notes.extend(self.lock().node.rule_difference(&before));
         changed.notes.extend(self.spread_rules());
+        changed.warnings.extend(self.await_enforcement(&subjects));
         Ok(changed)
     }
 

@@ -4,10 +4,12 @@
 //! | --- | --- |
 //! | `mod` | lists rules and labels |
 //! | `change` | adds and removes rules, and says what follows |
+//! | `bridges` | asks the hosts how far rules hold on Docker's bridges |
 //! | `check` | judges a connection by the tables |
 //! | `static_hosts` | names from a container's /etc/hosts |
 //! | `suggest` | the targets that a subject has called |
 
+mod bridges;
 mod change;
 mod check;
 mod static_hosts;

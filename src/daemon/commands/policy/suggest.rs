@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use vxmesh_controlplane::tables::{Id, Refusal, Tables, listed};
-use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Subject, Target};
+use vxmesh_datapath::core::policy::{Direction, HOST_WORD, Peer, Ports, Subject, Target};
 use vxmesh_datapath::wire::frame::protocol::{ICMP, TCP};
 use vxmesh_datapath::wire::protocol::Protocol;
 
@@ -95,7 +95,9 @@ impl Control {
             found => found?,
         };
 
-        let bridged = self.bridged_among(&subjects);
+        let enforcement = self.enforcement_for(&subjects);
+        let mut bridged = self.bridged_among(&subjects);
+        bridged.retain(|id| !enforcement.holds(id, Direction::Egress));
         let tables = &self.lock().node.tables;
         let queries = subjects.iter().filter_map(|subject| flow_query(tables, subject)).collect();
         Ok(SubjectClients { queries, unknown: None, warnings: bridge_warnings(tables, &bridged) })

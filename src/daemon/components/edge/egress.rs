@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::forward;
+use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{InterfaceAddress, Protocol, PublishedPortState};
 use vxmesh_datapath::core::plan::{Egress, EgressDenyList, IngressTarget, PortId, UdpSourcePorts};
-use vxmesh_datapath::core::policy::LanSubnets;
+use vxmesh_datapath::core::policy::{Direction, LanSubnets};
 use vxmesh_datapath::wire::mac::Mac;
 
 use crate::daemon::shared::state::{DaemonShared, DaemonState};
@@ -174,6 +175,7 @@ fn container_exceptions(state: &DaemonState, own: &[IpAddr]) -> ContainerExcepti
 /// Docker or Podman (the *engine*) publishes, and that of a DNS resolver on this host.
 fn host_ports_open_to_all(shared: &DaemonShared, state: &DaemonState, own: &[IpAddr]) -> BTreeSet<(SocketAddr, u8)> {
     let mut host_ports = own.iter().flat_map(|ip| state.engine_ports.at(*ip)).into_set();
+    remove_ports_closed_by_rules(&mut host_ports, &state.node);
     for resolver in shared.dns.host_resolvers() {
         if own.contains(&resolver) {
             host_ports.insert((forward::at(resolver), Protocol::Tcp.number()));
@@ -181,4 +183,22 @@ fn host_ports_open_to_all(shared: &DaemonShared, state: &DaemonState, own: &[IpA
         }
     }
     host_ports
+}
+
+/// Removes the ports of Docker whose containers have ingress rules against our containers. These connect through the edge
+/// process, so the server would take them for programs of the host, which pass all rules.
+fn remove_ports_closed_by_rules(host_ports: &mut BTreeSet<(SocketAddr, u8)>, node: &NodeState) {
+    for (id, attachment) in node.attachments.iter().filter(|(_, attachment)| !attachment.bridge_ports.is_empty()) {
+        let Some(endpoint) = node.tables.get_endpoint(id) else { continue };
+        // The rules of an internal network say nothing about a port of the host, unless the container has no other.
+        let has_other_way_in = || node.container_endpoints(id).iter().any(|other| node.has_egress(other));
+        if !node.tables.restricts(endpoint, Direction::Ingress) || (!node.has_egress(endpoint) && has_other_way_in()) {
+            continue;
+        }
+
+        host_ports.retain(|(at, protocol)| {
+            let mut targets = attachment.bridge_ports.iter().filter_map(|ports| ports.target_behind(*at, *protocol));
+            targets.all(|target| node.tables.admits_unknown_container(endpoint, *protocol, target))
+        });
+    }
 }

@@ -190,6 +190,8 @@ mod tests {
     #[test]
     fn only_private_subnets_that_the_host_does_not_use_are_led_to_containers() {
         let link = KernelLink {
+            peer: None,
+            group: 0,
             index: 7,
             name: IFNAME.into(),
             mac: None,

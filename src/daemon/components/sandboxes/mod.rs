@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `subnet_routes` | adds routes to the other subnets of the container's networks |
 //! | `reply_routes` | keeps the rules for replies from published ports |
+//! | `bridges` | makes the container's rules hold on Docker's bridges |
 //! | `other_interfaces` | finds interfaces that are no endpoints |
 //! | `single_stack` | finds servers that miss the clients of one address family |
 //! | `downed_links` | restores the addresses and the default route of an interface that was down |
@@ -12,6 +13,7 @@
 //! A namespace is visited when its needs change, and again in turn: the kernel deletes routes when the container sets
 //! its link down, engines and users add interfaces, and a VPN may put its own routing rules first.
 
+mod bridges;
 mod downed_links;
 mod other_interfaces;
 mod reply_routes;
@@ -25,17 +27,19 @@ use std::sync::{Arc, Mutex};
 
 use ipnet::IpNet;
 use vxmesh_controlplane::compact::OrderBy;
-use vxmesh_controlplane::node::{Attachment, NamespaceId, Sandbox};
+use vxmesh_controlplane::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
 
+use self::bridges::{BridgeGuard, BridgeNeeds, HostFilter, is_guarded_here};
 use self::downed_links::DownedLinks;
 use self::other_interfaces::SandboxLimits;
 use self::single_stack::{OpenTargets, ServedPort};
 use self::subnet_routes::GatewayRoutes;
+use crate::api::EnforcementReport;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::shared::state::{DaemonShared, DaemonState, locked};
 use crate::host::error::Error;
-use crate::host::net::netlink::{Netlink, ReplyNeeds, ReplyPorts};
+use crate::host::net::netlink::{KernelLink, Netlink, ReplyNeeds, ReplyPorts, WayOut};
 use crate::host::sandbox::interface::own_link;
 use crate::host::sandbox::netns;
 
@@ -51,6 +55,8 @@ pub(in crate::daemon) struct SandboxVisitor {
     shared: Arc<DaemonShared>,
     /// The sandboxes that have needed something. Held during visits, so lock it before the state.
     known: Mutex<BTreeMap<NamespaceId, KnownSandbox>>,
+    /// Lock it after `known`.
+    host_filter: Mutex<HostFilter>,
     downed_links: Mutex<DownedLinks>,
 }
 
@@ -58,6 +64,7 @@ pub(in crate::daemon) struct SandboxVisitor {
 struct SandboxNeeds {
     endpoints: Vec<EndpointNeeds>,
     limits: Option<SandboxLimits>,
+    bridges: Option<BridgeNeeds>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -75,6 +82,7 @@ struct VisitedEndpoint<'a> {
     addresses: Vec<(IpNet, IpAddr)>,
     /// All subnets of its network.
     subnets: Vec<IpNet>,
+    has_egress: bool,
     served_ports: Vec<ServedPort>,
     needs: &'a EndpointNeeds,
 }
@@ -90,6 +98,9 @@ struct KnownSandbox {
     /// Whether the last visit has found all interfaces, and done all its work.
     is_complete: bool,
     failures: Vec<ActiveProblem>,
+    guard: BridgeGuard,
+    /// Where the last visit has found the namespace. A guard outlives the container's last endpoint.
+    place: Option<Sandbox>,
     foreign_interface: Option<String>,
     unanswered_ports: Vec<ServedPort>,
 }
@@ -101,6 +112,7 @@ impl SandboxNeeds {
 
     fn is_empty(&self) -> bool {
         self.limits.is_none()
+            && self.bridges.is_none()
             && self.endpoints.iter().all(|needs| needs.routes.is_empty() && needs.reply_ports.is_empty())
     }
 }
@@ -125,14 +137,50 @@ impl EndpointNeeds {
 }
 
 impl KnownSandbox {
-    fn bypass(&self) -> Option<ActiveProblem> {
-        self.needs.limits.as_ref()?.bypass(self.foreign_interface.as_ref())
+    /// The problem of an interface that leads around the container's egress rules.
+    fn egress_bypass(&self) -> Option<ActiveProblem> {
+        let limits = self.needs.limits.as_ref()?;
+        let by_bridge = || self.guard.egress_bypass(&limits.name, self.needs.bridges.as_ref()?);
+        self.foreign_interface.as_ref().and_then(|ifname| limits.rules_bypass(ifname)).or_else(by_bridge)
+    }
+
+    /// Where the container's rules or its rate do not hold as they should.
+    fn problems(&self) -> Vec<ActiveProblem> {
+        let Some(limits) = &self.needs.limits else { return Vec::new() };
+        let bridges = self.needs.bridges.as_ref();
+
+        let bypass = self
+            .egress_bypass()
+            .or_else(|| self.guard.other_bypass(&limits.name, bridges?, limits.has_rate))
+            .or_else(|| limits.rate_bypass(self.foreign_interface.as_ref()?))
+            .or_else(|| limits.network_bypass());
+        bypass.into_iter().chain(bridges.and_then(|needs| self.guard.shortcoming(&limits.name, needs))).collect()
+    }
+
+    /// `None` for a container without rules or a rate.
+    fn report(&self) -> Option<EnforcementReport> {
+        self.needs.limits.as_ref()?;
+        let bridges = self.needs.bridges.as_ref();
+        let problems = self.problems().into_iter().chain(self.failures.iter().cloned());
+        Some(EnforcementReport {
+            endpoints: self.needs.endpoints.iter().map(|endpoint| endpoint.id).collect(),
+            holds_egress: bridges.is_some_and(|needs| self.guard.holds_egress(needs)),
+            holds_ingress: bridges.is_some_and(|needs| self.guard.holds_ingress(needs)),
+            neighbours: self.guard.neighbours(),
+            egress_bypass: self.egress_bypass().map(|problem| problem.what),
+            problems: problems.map(|problem| problem.what).collect(),
+        })
     }
 }
 
 impl SandboxVisitor {
     pub(in crate::daemon) fn new(shared: Arc<DaemonShared>) -> SandboxVisitor {
-        SandboxVisitor { shared, known: Mutex::default(), downed_links: Mutex::default() }
+        SandboxVisitor {
+            shared,
+            known: Mutex::default(),
+            host_filter: Mutex::default(),
+            downed_links: Mutex::default(),
+        }
     }
 
     /// Visits the sandboxes whose needs have changed, or are not met yet. Blocks.
@@ -140,19 +188,69 @@ impl SandboxVisitor {
         self.visit_due(&mut locked(&self.known));
     }
 
-    /// Visits the sandboxes without published ports once, to delete their rules for replies. 0.10 adds those to each
-    /// later interface that it configures, where they lead around a VPN. Blocks.
-    pub(in crate::daemon) fn delete_unneeded_reply_rules(&self) {
+    /// As [`SandboxVisitor::sync`], and visits a sandbox whose interfaces may have changed. Blocks.
+    pub(in crate::daemon) fn revisit(&self, namespace: NamespaceId) {
+        let mut known = locked(&self.known);
+        if let Some(sandbox) = known.get_mut(&namespace) {
+            sandbox.is_complete = false;
+        }
+        self.visit_due(&mut known);
+    }
+
+    /// Visits the sandbox of an endpoint that its engine has just described, if it has rules or was paused. Blocks.
+    pub(in crate::daemon) fn revisit_if_guarded(&self, id: &Id) {
+        let Some((endpoint, attachment, _)) = self.shared.lock().attached(id) else { return };
+        let may_be_paused = attachment.pauses_bridges || attachment.labels == EngineLabels::Awaited;
+        if may_be_paused || self.shared.lock().node.tables.has_rules(&endpoint) {
+            self.revisit(attachment.namespace);
+        }
+    }
+
+    /// How far the rules hold in each container that has any, as of its last visit.
+    pub(in crate::daemon) fn reports(&self) -> Vec<EnforcementReport> {
+        locked(&self.known).values().filter_map(KnownSandbox::report).collect()
+    }
+
+    /// Visits all sandboxes once, for what an earlier daemon has left and nothing needs now. Blocks.
+    pub(in crate::daemon) fn clean_up_after_restart(&self) {
         let open = self.open_targets();
-        for (id, needs) in self.needs().into_iter().filter(|(_, needs)| !needs.has_reply_ports()) {
-            let mut sandbox = KnownSandbox { needs, has_published: true, ..KnownSandbox::default() };
-            self.visit(&mut sandbox, &open);
+        for (id, needs) in self.needs() {
+            let is_guarded = self.has_guard(&needs);
+
+            // 0.10 adds rules for replies to each later interface that it configures, where they lead around a VPN.
+            let needs = SandboxNeeds { bridges: None, ..needs };
+            let mut sandbox = KnownSandbox { needs, has_published: true, is_complete: true, ..KnownSandbox::default() };
+            if !sandbox.needs.has_reply_ports() {
+                self.visit(&mut sandbox, &open);
+            }
 
             // The job repeats a visit that has failed, and reports why.
-            if !sandbox.is_complete {
-                locked(&self.known).insert(id, sandbox);
+            if is_guarded || !sandbox.is_complete {
+                let mut known = locked(&self.known);
+                let known = known.entry(id).or_default();
+                known.has_published = true;
+                known.is_complete = false;
+                if is_guarded {
+                    known.guard.inherit();
+                }
             }
         }
+
+        if self.shared.options.docker.is_some() {
+            locked(&self.host_filter).inherit();
+        }
+        self.sync();
+    }
+
+    /// Whether a sandbox of Docker has routing rules or a filter for its bridges, or that cannot be told. Blocks.
+    fn has_guard(&self, needs: &SandboxNeeds) -> bool {
+        let of_docker = {
+            let attachments = &self.shared.lock().node.attachments;
+            needs.endpoints.iter().filter_map(|it| attachments.get(&it.id)).find(|it| it.engine).cloned()
+        };
+        let Some(attachment) = of_docker else { return false };
+        let found = netns::of(&attachment).and_then(|found| found.map_or(Ok(false), |it| it.run(is_guarded_here)));
+        found.unwrap_or(true)
     }
 
     fn open_targets(&self) -> OpenTargets {
@@ -178,7 +276,8 @@ impl SandboxVisitor {
             if let Some(left) = sandbox.early_visits.checked_sub(1) {
                 sandbox.early_visits = left;
                 sandbox.is_complete = false;
-            } else if sandbox.age >= REFRESHES_PER_VISIT && !sandbox.needs.is_empty() {
+            } else if sandbox.age >= REFRESHES_PER_VISIT && (!sandbox.needs.is_empty() || sandbox.guard.is_installed())
+            {
                 in_turn.push(sandbox);
             }
         }
@@ -188,6 +287,7 @@ impl SandboxVisitor {
         for sandbox in in_turn.into_iter().take(VISITS_PER_REFRESH) {
             sandbox.is_complete = false;
         }
+        locked(&self.host_filter).check(&self.shared.own);
         self.visit_due(&mut known);
     }
 
@@ -195,27 +295,45 @@ impl SandboxVisitor {
     fn visit_due(&self, known: &mut BTreeMap<NamespaceId, KnownSandbox>) {
         let mut all = self.needs();
         all.retain(|id, needs| !needs.is_empty() || known.contains_key(id));
-        known.retain(|id, _| all.contains_key(id));
+        for (id, left) in known.extract_if(.., |id, _| !all.contains_key(id)) {
+            withdraw_guard(id, &left);
+        }
 
-        let open = self.open_targets();
         for (id, needs) in all {
             let sandbox = known.entry(id).or_default();
+            if sandbox.needs.bridges != needs.bridges {
+                sandbox.guard.prepare(needs.bridges.as_ref());
+            }
             if sandbox.needs != needs {
                 sandbox.has_published |= needs.has_reply_ports();
                 sandbox.needs = needs;
                 sandbox.early_visits = EARLY_VISITS;
                 sandbox.is_complete = false;
             }
-            if !sandbox.is_complete {
-                self.visit(sandbox, &open);
-            }
         }
+
+        // The host's filter must be in force before a visit ends a pause, and some of its rules depend on a visit.
+        self.sync_host_filter(known);
+        let open = self.open_targets();
+        for sandbox in known.values_mut().filter(|sandbox| !sandbox.is_complete) {
+            self.visit(sandbox, &open);
+        }
+        self.sync_host_filter(known);
 
         let failures = known.values().flat_map(|sandbox| &sandbox.failures).cloned();
         self.shared.report_problems(ProblemSource::Routes, failures.collect());
-        self.shared.report_problems(ProblemSource::Bypasses, known.values().filter_map(KnownSandbox::bypass).collect());
+        self.shared.report_problems(ProblemSource::Bypasses, known.values().flat_map(KnownSandbox::problems).collect());
         let unanswered = known.values().flat_map(|sandbox| &sandbox.unanswered_ports);
         self.shared.report_problems(ProblemSource::Servers, single_stack::problems(unanswered));
+    }
+
+    /// Keeps the filter at docker-proxy's sockets, and tells the sandboxes with rules there whether it is in force.
+    fn sync_host_filter(&self, known: &mut BTreeMap<NamespaceId, KnownSandbox>) {
+        let mut filter = locked(&self.host_filter);
+        filter.sync(&self.shared.own, known.values().flat_map(|sandbox| sandbox.guard.host_rules()));
+        for sandbox in known.values_mut() {
+            sandbox.guard.note_host_filter(filter.error());
+        }
     }
 
     /// What each container on this host needs. A VM gets its routes by DHCP and router advertisements.
@@ -238,21 +356,34 @@ impl SandboxVisitor {
             for (endpoint, attachment) in &attached {
                 endpoints.push(EndpointNeeds::of(&state, endpoint, attachment, &mut of_services));
             }
-            needs.insert(namespace, SandboxNeeds { endpoints, limits: SandboxLimits::of(&state.node, &attached) });
+            let limits = SandboxLimits::of(&state.node, &attached);
+            needs.insert(
+                namespace,
+                SandboxNeeds { endpoints, limits, bridges: BridgeNeeds::of(&state.node, &attached) },
+            );
         }
         needs
     }
 
-    /// Enters a sandbox's namespace and sets its routes. If the container's traffic is restricted (`needs.limits`),
-    /// also looks for a foreign interface: one that is not vxmesh's, and so bypasses the restrictions. Records the
-    /// result in `sandbox`.
+    /// Enters a sandbox's namespace and sets its routes. If the container's traffic is restricted, also guards its
+    /// interfaces on Docker's bridges, and looks for any other that is not vxmesh's. Records the result in `sandbox`.
     fn visit(&self, sandbox: &mut KnownSandbox, open: &OpenTargets) {
-        let KnownSandbox { needs, has_published, early_visits, failures, foreign_interface, unanswered_ports, .. } =
-            sandbox;
+        let KnownSandbox {
+            needs,
+            has_published,
+            early_visits,
+            failures,
+            guard,
+            place,
+            foreign_interface,
+            unanswered_ports,
+            ..
+        } = sandbox;
         let endpoints = self.visited_endpoints(needs, open);
         failures.clear();
         let had_unanswered = !std::mem::take(unanswered_ports).is_empty();
         let Some(first) = endpoints.first() else { return };
+        *place = Some(first.attachment.sandbox.clone());
 
         // `Ok(false)` means that an interface that needs routes was not found.
         let visited = netns::of(&first.attachment).and_then(|namespace| {
@@ -264,10 +395,20 @@ impl SandboxVisitor {
                 if *has_published && (endpoints.len() > 1 || *early_visits > 0) {
                     netlink.delete_stale_reply_rules()?;
                 }
-                let has_all_links = set_routes(&netlink, &endpoints, *has_published, failures)?;
+                let links = endpoints.iter().map(|it| own_link(&netlink, &it.attachment, &it.endpoint));
+                let links = links.collect::<Result<Vec<_>, Error>>()?;
+                let has_all_links = set_routes(&netlink, &endpoints, &links, *has_published, failures);
+
+                if needs.bridges.is_some() || guard.is_installed() {
+                    let ours = Vec::from_iter(links.iter().flatten().map(|link| link.index));
+                    let ways_out = ways_out(&endpoints, &links);
+                    if let Err(e) = guard.sync(&netlink, &self.shared.own, needs.bridges.as_ref(), ways_out, &ours) {
+                        failures.push(codes::bridge_routes_failed(&first.endpoint.name, e));
+                    }
+                }
                 if needs.limits.is_some() {
                     let macs = Vec::from_iter(endpoints.iter().map(|visited| visited.endpoint.mac));
-                    *foreign_interface = other_interfaces::find_foreign(&netlink, &macs)?;
+                    *foreign_interface = other_interfaces::find_foreign(&netlink, &macs, &guard.ifindexes())?;
                 }
                 for visited in &endpoints {
                     unanswered_ports.extend(single_stack::find_unanswered(&visited.served_ports)?);
@@ -301,36 +442,59 @@ impl SandboxVisitor {
                 true => Vec::new(),
                 false => single_stack::served_ports(&state.node.tables, &endpoint, open),
             };
-            visited.push(VisitedEndpoint { endpoint, attachment, addresses, subnets, served_ports, needs });
+            let has_egress = !network.internal;
+            visited.push(VisitedEndpoint { endpoint, attachment, addresses, subnets, has_egress, served_ports, needs });
         }
         visited
     }
 }
 
+/// Removes the guard of a sandbox that has lost its last endpoint. Its container may go on running, on Docker's bridges.
+fn withdraw_guard(id: NamespaceId, sandbox: &KnownSandbox) {
+    let Some(place) = sandbox.place.as_ref().filter(|_| sandbox.guard.is_installed()) else { return };
+    let withdrawn = netns::find(place, id).and_then(|found| found.map_or(Ok(()), |it| it.run(BridgeGuard::withdraw)));
+    if let Err(e) = withdrawn {
+        tracing::warn!("a detached container may have no egress until it is restarted: {e}");
+    }
+}
+
+/// The addresses of the `endpoints` that have egress, by endpoint. `links` has the interface of each.
+fn ways_out(endpoints: &[VisitedEndpoint<'_>], links: &[Option<KernelLink>]) -> Vec<(Id, WayOut)> {
+    let mut ways = Vec::new();
+    for (visited, link) in endpoints.iter().zip(links).filter(|(visited, _)| visited.has_egress) {
+        let Some(link) = link else { continue };
+        for (address, gateway) in &visited.addresses {
+            ways.push((visited.endpoint.id, WayOut { link: link.clone(), address: address.addr(), gateway: *gateway }));
+        }
+    }
+    ways
+}
+
 /// Adds the endpoints' subnet routes and, if the sandbox `has_published` ports, the rules for their replies. Returns
-/// whether it has found each interface that needs routes. Call this in the sandbox's namespace.
+/// whether `links` has each interface that needs routes. Call this in the sandbox's namespace.
 fn set_routes(
     netlink: &Netlink,
     endpoints: &[VisitedEndpoint<'_>],
+    links: &[Option<KernelLink>],
     has_published: bool,
     failures: &mut Vec<ActiveProblem>,
-) -> Result<bool, Error> {
+) -> bool {
     let mut has_all_links = true;
-    for visited in endpoints {
+    for (visited, link) in endpoints.iter().zip(links) {
         let VisitedEndpoint { endpoint, attachment, needs, .. } = visited;
-        let Some(link) = own_link(netlink, attachment, endpoint)? else {
+        let Some(link) = link else {
             has_all_links &= needs.routes.is_empty();
             continue;
         };
 
-        if let Err(e) = subnet_routes::add(netlink, &link, attachment, &needs.routes) {
+        if let Err(e) = subnet_routes::add(netlink, link, attachment, &needs.routes) {
             failures.push(codes::subnet_routes_missing(&endpoint.name, e));
         }
-        if has_published && let Err(e) = netlink.sync_reply_rules(&link, &reply_needs(visited, endpoints)) {
+        if has_published && let Err(e) = netlink.sync_reply_rules(link, &reply_needs(visited, endpoints)) {
             failures.push(codes::reply_routes_missing(&endpoint.name, e));
         }
     }
-    Ok(has_all_links)
+    has_all_links
 }
 
 /// What decides the rules for the replies of one among `all` endpoints of a sandbox.

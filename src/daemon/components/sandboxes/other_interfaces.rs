@@ -11,9 +11,10 @@ use crate::host::net::netlink::Netlink;
 /// What is known of a container with rules or a rate.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SandboxLimits {
-    name: String,
-    has_rules: bool,
-    has_engine_bridge: bool,
+    pub(super) name: String,
+    /// Whether its rules close anything.
+    is_restricted: bool,
+    pub(super) has_rate: bool,
     /// A network whose rules close something outside, and one that leads around them.
     open_way_out: Option<(String, String)>,
 }
@@ -31,33 +32,45 @@ impl SandboxLimits {
         });
         Some(SandboxLimits {
             name: endpoint.name.clone(),
-            has_rules: with_rules.is_some(),
-            has_engine_bridge: all.iter().any(|(_, attachment)| attachment.engine_bridge),
+            is_restricted: endpoints.iter().any(|endpoint| node.tables.restricts_any(endpoint)),
+            has_rate: all.iter().any(|(_, attachment)| !attachment.rate.is_unlimited()),
             open_way_out,
         })
     }
 
-    pub(super) fn bypass(&self, foreign_interface: Option<&String>) -> Option<ActiveProblem> {
-        let Some(ifname) = foreign_interface else {
-            return self.open_way_out.as_ref().map(|(closed, open)| codes::bypass_by_network(&self.name, closed, open));
-        };
-        let limit = if self.has_rules { "rules" } else { "rate" };
-        let remedy = match self.has_engine_bridge {
-            true => "restart the container, so that it no longer has an interface on Docker's bridge",
-            false => "disconnect the container from that network, or remove the interface",
-        };
-        Some(codes::bypass_by_interface(&self.name, format!("{ifname:?}"), limit, remedy))
+    /// The problem if the interface `ifname`, of which vxmesh knows nothing, leads around the container's rules.
+    pub(super) fn rules_bypass(&self, ifname: &str) -> Option<ActiveProblem> {
+        self.is_restricted.then(|| self.bypass_by_interface(ifname, "rules"))
+    }
+
+    /// The same for its rate.
+    pub(super) fn rate_bypass(&self, ifname: &str) -> Option<ActiveProblem> {
+        self.has_rate.then(|| self.bypass_by_interface(ifname, "rate"))
+    }
+
+    fn bypass_by_interface(&self, ifname: &str, limit: &str) -> ActiveProblem {
+        let remedy = "disconnect the container from that network, or remove the interface";
+        codes::bypass_by_interface(&self.name, format!("{ifname:?}"), limit, remedy)
+    }
+
+    /// The problem if one of the container's networks leads around the rules of another.
+    pub(super) fn network_bypass(&self) -> Option<ActiveProblem> {
+        self.open_way_out.as_ref().map(|(closed, open)| codes::bypass_by_network(&self.name, closed, open))
     }
 }
 
-/// An interface that can lead out of a container, and has none of its endpoints' `macs`. A bridge in the container, as
-/// of Docker in Docker, leads inwards, and its ports have no addresses.
-pub(super) fn find_foreign(netlink: &Netlink, macs: &[Mac]) -> Result<Option<String>, Error> {
+/// An interface that can lead out of a container, has none of its endpoints' `macs`, and none of the indexes of those
+/// `on_docker_bridges`. A bridge in the container, as of Docker in Docker, leads inwards, and its ports have no addresses.
+pub(super) fn find_foreign(
+    netlink: &Netlink,
+    macs: &[Mac],
+    on_docker_bridges: &[u32],
+) -> Result<Option<String>, Error> {
     let addresses = netlink.addresses()?;
     for link in netlink.links()? {
         let has_address = addresses.iter().any(|address| address.index == link.index && address.global);
-        let is_endpoint = link.mac.is_some_and(|mac| macs.contains(&mac));
-        if link.up && has_address && !link.dead_end && !link.bridge && !is_endpoint {
+        let is_known = link.mac.is_some_and(|mac| macs.contains(&mac)) || on_docker_bridges.contains(&link.index);
+        if link.up && has_address && !link.dead_end && !link.bridge && !is_known {
             return Ok(Some(link.name));
         }
     }

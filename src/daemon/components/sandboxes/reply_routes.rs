@@ -21,21 +21,26 @@ pub(super) fn wanted(
         return Vec::new();
     }
 
-    let mut ports = ranges(&endpoint.published);
+    let mut ports = target_ranges(&endpoint.published);
     if let Some(membership) = &endpoint.service
         && let Some(service) = node.tables.get_service(&membership.service)
     {
-        ports.extend_from_slice(of_services.entry(service.id).or_insert_with(|| ranges(&service.published)));
+        ports.extend_from_slice(of_services.entry(service.id).or_insert_with(|| target_ranges(&service.published)));
     }
     ports
 }
 
-/// The containers' side of published ports. Too many ranges become one, with the ports between them.
-fn ranges(published: &[Published]) -> Vec<ReplyPorts> {
+/// The containers' side of published ports.
+fn target_ranges(published: &[Published]) -> Vec<ReplyPorts> {
+    ranges(&Vec::from_iter(published.iter().map(|port| (port.protocol, port.target))))
+}
+
+/// Joins ports to ranges. Too many ranges become one, with the ports between them.
+pub(super) fn ranges(ports: &[(Protocol, u16)]) -> Vec<ReplyPorts> {
     let mut all = Vec::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let of_protocol = published.iter().filter(|port| port.protocol == protocol);
-        let ports: BTreeSet<u16> = of_protocol.map(|port| port.target).into_set();
+        let of_protocol = ports.iter().filter(|(own, _)| *own == protocol);
+        let ports: BTreeSet<u16> = of_protocol.map(|(_, port)| *port).into_set();
         let ports = Vec::from_iter(ports);
         let mut runs: Vec<&[u16]> = ports.chunk_by(|a, b| b - a == 1).collect();
         if runs.len() > MAX_REPLY_RANGES {
@@ -56,7 +61,7 @@ mod tests {
         let tcp = [81, 443, 80, 80].map(|n| Published::new(None, n, Protocol::Tcp));
         let ports: Vec<Published> = tcp.into_iter().chain(udp).collect();
         assert_eq!(
-            ranges(&ports),
+            target_ranges(&ports),
             [(Protocol::Tcp, 80..=81), (Protocol::Tcp, 443..=443), (Protocol::Udp, 5000..=5198)]
         );
     }

@@ -8,11 +8,9 @@ use vxmesh_controlplane::tables::{NetworkRecord, Refusal};
 use vxmesh_datapath::core::ipam::overlap;
 
 use crate::daemon::Control;
+pub(crate) use crate::daemon::shared::docker_bridge::GATEWAY_BRIDGE;
 use crate::host::error::Error;
 use crate::host::net::netlink::Netlink;
-
-/// Docker's bridge for containers that get no gateway from vxmesh. dockerd creates it after the first such Join.
-pub(crate) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// Containers start in parallel. With a metric of its own, each removes only its own routes.
 static NEXT_MARKER_METRIC: AtomicU32 = AtomicU32::new(1);

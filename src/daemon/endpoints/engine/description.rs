@@ -3,7 +3,7 @@
 //! They are one change, because the host at which a client enters may have to obey a backend's rules. If the backend
 //! were ready before them, that host would forward clients whom they refuse.
 
-use vxmesh_controlplane::node::{EndpointPolicy, EngineLabels, GivenSettings, LabelledBackend, NodeState};
+use vxmesh_controlplane::node::{BridgePorts, EndpointPolicy, EngineLabels, GivenSettings, LabelledBackend, NodeState};
 use vxmesh_controlplane::tables::{EndpointRecord, Id, Refusal, ServiceMembership};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::balance::BackendHealth;
@@ -25,6 +25,8 @@ pub(crate) struct ContainerDescription {
     /// The container's service, and its state there by the engine's health check.
     pub(crate) service: Option<(ContainerService, BackendHealth)>,
     pub(crate) labels: ContainerLabels,
+    /// The ports that the engine itself publishes.
+    pub(crate) bridge_ports: Vec<BridgePorts>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +73,12 @@ impl Control {
     ///
     /// Accepted labels let the endpoint's traffic pass. Refused ones pause it, and a paused backend is never ready.
     pub(crate) fn describe(&self, id: &Id, told: &ContainerDescription) -> Result<(), DescribeError> {
+        let described = self.describe_with_labels(id, told);
+        self.sandboxes.revisit_if_guarded(id);
+        described
+    }
+
+    fn describe_with_labels(&self, id: &Id, told: &ContainerDescription) -> Result<(), DescribeError> {
         let ContainerLabels::Accepted { labels, rules, rate } = &told.labels else {
             return self.describe_paused(id, told);
         };
@@ -150,6 +158,9 @@ impl Control {
         self.change(|state| {
             let Some(old) = state.endpoint_here(id) else { return Ok(()) };
             let known = EndpointRecord { container: Some(told.container.clone()), ..old.clone() };
+            if state.node.attachments.get(id).is_some_and(|attachment| attachment.bridge_ports != told.bridge_ports) {
+                state.node.change_attachment(id, |attachment| attachment.bridge_ports = told.bridge_ports.clone());
+            }
 
             let mut given = EndpointPolicy::default();
             if let Some(settings) = settings {

@@ -78,6 +78,7 @@ impl DockerDriver {
             aliases: joined.aliases.iter().chain(&joined.names).flatten().cloned().collect(),
             service: service.map(|service| (service, self.backend_health(described, &endpoint))),
             labels,
+            bridge_ports: container.bridge_ports(),
         };
 
         let control = self.control.clone();

@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
+use vxmesh_controlplane::node::BridgePorts;
 use vxmesh_controlplane::tables::{COMPOSE_PROJECT_LABEL, Protocol, SERVICE_LABEL, check_service_name};
 
 use crate::client::encode;
@@ -326,12 +327,27 @@ impl ContainerInspect {
 
     /// The host's sockets at which Docker publishes its ports.
     pub(crate) fn published_ports(&self) -> BTreeSet<(SocketAddr, Protocol)> {
-        let mut published = BTreeSet::new();
-        for (key, bindings) in &self.network_settings.ports {
-            let Some((_, protocol)) = parse_port(key) else { continue };
-            published.extend(bindings.iter().flatten().filter_map(|binding| Some((binding.host_socket()?, protocol))));
-        }
-        published
+        self.port_bindings().map(|(at, protocol, _)| (at, protocol)).into_set()
+    }
+
+    /// The same with the container's side of each port.
+    pub(crate) fn bridge_ports(&self) -> Vec<BridgePorts> {
+        let ports = self.port_bindings().map(|(at, protocol, target)| BridgePorts {
+            address: at.ip(),
+            protocol,
+            published: at.port(),
+            target,
+            last_target: target,
+        });
+        BridgePorts::joined(ports.into_set())
+    }
+
+    /// Each socket of the host that Docker publishes, with its protocol and its port in the container.
+    fn port_bindings(&self) -> impl Iterator<Item = (SocketAddr, Protocol, u16)> {
+        let ports = self.network_settings.ports.iter().filter_map(|(key, bindings)| Some((parse_port(key)?, bindings)));
+        ports.flat_map(|((target, protocol), bindings)| {
+            bindings.iter().flatten().filter_map(move |binding| Some((binding.host_socket()?, protocol, target)))
+        })
     }
 
     pub(crate) fn networks(&self) -> impl Iterator<Item = &DockerNetworkId> {

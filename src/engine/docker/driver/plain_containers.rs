@@ -32,6 +32,15 @@ impl DockerDriver {
         container_id::find(sandbox).is_some_and(|id| self.is_plain(&ContainerId::new(id), joining))
     }
 
+    /// Whether the container with this namespace is identified, is only starting, and may be on further networks. Blocks.
+    pub(crate) fn may_start_on_bridge(&self, sandbox: &Path) -> bool {
+        let identified = if self.api.is_before_docker_28() { None } else { container_id::find(sandbox) };
+        identified.is_some_and(|id| {
+            let listed = self.listed_container(&ContainerId::new(id));
+            listed.is_none_or(|listed| !listed.runs() && listed.next_networks().len() > 1)
+        })
+    }
+
     /// Whether a container is known to be plain, apart from what the network `joining` gives it. Blocks.
     pub(crate) fn is_plain(&self, id: &ContainerId, joining: &Id) -> bool {
         if self.control.container_has_rules(id) {
@@ -75,7 +84,7 @@ impl DockerDriver {
         }
 
         if let Some(id) = container_id::find(sandbox).map(ContainerId::new) {
-            // A running container that gets rules keeps the bridge until its restart, and `status` says so.
+            // A running container that gets rules keeps the bridge until its restart, and obeys them there too.
             if self.listed_container(&id).is_some_and(|listed| listed.runs()) {
                 return Ok(());
             }

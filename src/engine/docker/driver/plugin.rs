@@ -76,7 +76,7 @@ impl DockerDriver {
             "NetworkDriver.AllocateNetwork" => return Ok(self.allocate_network(&read(body)?)),
             "NetworkDriver.CreateEndpoint" => return self.create_endpoint(&read(body)?),
             "NetworkDriver.Join" => return self.join(scope, &read(body)?),
-            "NetworkDriver.EndpointOperInfo" => return Ok(json!({ "Value": {} })),
+            "NetworkDriver.EndpointOperInfo" => return self.operational_info(&read(body)?),
 
             // The other calls have an empty reply.
             "NetworkDriver.FreeNetwork" => self.free_network(&read(body)?),
@@ -190,6 +190,13 @@ impl DockerDriver {
         Ok(())
     }
 
+    /// EndpointOperInfo, to which vxmesh has nothing to say. But dockerd calls it whenever it has connected the container
+    /// to a network of any driver, and since Docker 28 the container's process waits for the answer.
+    fn operational_info(&self, endpoint: &messages::DriverEndpointRequest) -> Result<Value, Error> {
+        self.control.guard_bridges_of(&ids::endpoint(&endpoint.id))?;
+        Ok(json!({ "Value": {} }))
+    }
+
     /// Join: creates an endpoint's interface, and tells dockerd its name, gateways and routes.
     fn join(&self, scope: DriverScope, endpoint: &messages::DriverEndpointRequest) -> Result<Value, Error> {
         let plug = self.joining_endpoint(scope, endpoint)?;
@@ -244,6 +251,7 @@ impl DockerDriver {
         Ok(EngineEndpoint {
             id: ids::endpoint(&endpoint.id),
             network: network.id,
+            pauses_bridges: facts.must_await_labels() && self.may_start_on_bridge(&sandbox),
             sandbox,
             mac: interface.mac(),
             addresses,

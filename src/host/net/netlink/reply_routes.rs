@@ -21,7 +21,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use ipnet::IpNet;
 use rtnetlink::packet_route::RouteNetlinkMessage;
@@ -43,6 +43,8 @@ const REPLY_RULE_PRIORITY: u32 = 32_700;
 const NEIGHBOUR_RULE_PRIORITY: u32 = REPLY_RULE_PRIORITY - 2;
 /// The most such rules of an address. The kernel tries them one by one, for each route lookup.
 const MAX_NEIGHBOUR_RULES: usize = 256;
+/// The priorities of the rules that keep a container off Docker's bridges. Those for replies come first.
+pub(super) const OVERRIDE_PRIORITIES: Range<u32> = REPLY_RULE_PRIORITY + 10..REPLY_RULE_PRIORITY + 20;
 /// An interface's table has this number plus the interface's index.
 const REPLY_TABLE_BASE: u32 = 4_789_000;
 /// No interface has a table above this.
@@ -265,7 +267,7 @@ impl Netlink {
         Ok(rules.collect())
     }
 
-    fn delete_listed_rule(&self, mut rule: RuleMessage) -> Result<(), Error> {
+    pub(super) fn delete_listed_rule(&self, mut rule: RuleMessage) -> Result<(), Error> {
         // The kernel lists more attributes than it takes back.
         rule.attributes.retain(|attribute| {
             use RuleAttribute::{Other, SourcePortMask, SuppressPrefixLen};
@@ -276,7 +278,7 @@ impl Netlink {
         ignoring(libc::ENOENT, deleted).map_err(refused("cannot delete a routing rule"))
     }
 
-    fn add_rule(&self, rule: RuleMessage) -> Result<(), Error> {
+    pub(super) fn add_rule(&self, rule: RuleMessage) -> Result<(), Error> {
         let request = self.handle.rule().add(rule);
         ignoring(libc::EEXIST, self.wait(request.execute())).map_err(refused("cannot add a routing rule"))
     }
@@ -326,7 +328,7 @@ fn lacks_policy_routing(e: &io::Error) -> bool {
 }
 
 /// Takes an errno which says that there was nothing to do for a success.
-fn ignoring(harmless: i32, result: Result<(), rtnetlink::Error>) -> Result<(), rtnetlink::Error> {
+pub(super) fn ignoring(harmless: i32, result: Result<(), rtnetlink::Error>) -> Result<(), rtnetlink::Error> {
     match result {
         Err(e) if errno(&e) == Some(harmless) => Ok(()),
         result => result,
@@ -351,7 +353,7 @@ fn priority_before(rules: &[RuleMessage]) -> u32 {
 
 /// Whether a rule that the kernel lists is the wanted one. Before Linux 4.17, rules have no protocol and no ports, and
 /// then apply to all.
-fn is_same_rule(listed: &RuleMessage, wanted: &RuleMessage) -> bool {
+pub(super) fn is_same_rule(listed: &RuleMessage, wanted: &RuleMessage) -> bool {
     let has_ports = listed.attributes.iter().any(|attribute| matches!(attribute, RuleAttribute::SourcePortRange(_)));
     let has_all_attributes = wanted.attributes.iter().all(|attribute| match attribute {
         RuleAttribute::SourcePortRange(_) | RuleAttribute::IpProtocol(_) if !has_ports => true,
@@ -361,9 +363,10 @@ fn is_same_rule(listed: &RuleMessage, wanted: &RuleMessage) -> bool {
 }
 
 /// Whether a rule is neither ours nor one of the kernel's, which come first and last.
-fn is_foreign_rule(rule: &RuleMessage) -> bool {
+pub(super) fn is_foreign_rule(rule: &RuleMessage) -> bool {
     let is_kernels = priority_of(rule).is_none_or(|priority| priority == 0 || priority >= MAIN_RULE_PRIORITY);
-    !is_kernels && reply_rule_source(rule).is_none()
+    let is_override = priority_of(rule).is_some_and(|priority| OVERRIDE_PRIORITIES.contains(&priority));
+    !is_kernels && !is_override && reply_rule_source(rule).is_none()
 }
 
 /// Whether [`port_rule`] has made a rule, for any interface.
@@ -405,13 +408,17 @@ fn reply_rule_source(rule: &RuleMessage) -> Option<IpAddr> {
     })
 }
 
-fn port_rule(priority: u32, table: u32, from: IpAddr, (protocol, ports): &ReplyPorts) -> RuleMessage {
+fn port_rule(priority: u32, table: u32, from: IpAddr, ports: &ReplyPorts) -> RuleMessage {
+    let mut rule = source_rule(priority, table, from);
+    match_source_ports(&mut rule, ports);
+    rule
+}
+
+pub(super) fn match_source_ports(rule: &mut RuleMessage, (protocol, ports): &ReplyPorts) {
     // The kernel refuses a range that includes 65535.
     let [start, end] = [ports.start(), ports.end()].map(|port| (*port).min(u16::MAX - 1));
-    let mut rule = source_rule(priority, table, from);
     rule.attributes.push(RuleAttribute::IpProtocol(protocol.number().into()));
     rule.attributes.push(RuleAttribute::SourcePortRange(RulePortRange::new(start, end)));
-    rule
 }
 
 /// The rules for replies to clients on the container's other networks, which the main table would send there directly.

@@ -14,6 +14,8 @@ fn ip(text: &str) -> IpAddr {
 
 fn link(index: u32, name: &str, mtu: u32) -> KernelLink {
     KernelLink {
+        peer: None,
+        group: 0,
         index,
         name: name.into(),
         mac: None,

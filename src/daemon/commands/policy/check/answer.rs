@@ -58,7 +58,8 @@ pub(super) fn bridge_decision(
     target: &Target,
     path: &CheckedPath<'_>,
 ) -> api::PolicyDecision {
-    let outcome = if tables.has_rules(path.interface) { "can bypass the rules" } else { "bypasses vxmesh" };
+    let outcome =
+        if tables.restricts(path.interface, check.direction) { "can bypass the rules" } else { "bypasses vxmesh" };
     let reason = format!(
         "{} {outcome}, because {} uses Docker's bridge: {}",
         connection_text(check, target),
@@ -67,6 +68,25 @@ pub(super) fn bridge_decision(
     );
     let address = Some(path.other.ip).filter(|address| *address != ANY_PUBLIC_ADDRESS);
     api::PolicyDecision { allowed: true, reason, address, ..Default::default() }
+}
+
+/// The answer for a connection that `ruling` refuses, if the container's host has reported a way around that.
+pub(super) fn bypass_decision(
+    check: &api::PolicyCheck,
+    target: &Target,
+    ruling: &Ruling<'_>,
+    report: &api::EnforcementReport,
+) -> Option<api::PolicyDecision> {
+    let Ruling { address, by, direction, .. } = *ruling;
+    let how = match &report.egress_bypass {
+        _ if report.neighbours.iter().any(|range| range.contains(&address)) => {
+            format!("{address} is on a bridge network of {}, whose containers reach each other", by.name)
+        }
+        Some(problem) if direction == Direction::Egress => problem.clone(),
+        _ => return None,
+    };
+    let reason = format!("{} can bypass the rules: {how}", connection_text(check, target));
+    Some(api::PolicyDecision { allowed: true, reason, ..Default::default() })
 }
 
 /// `CLIENT -> SERVER:PORT`.

@@ -23,13 +23,12 @@ use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
 use vxmesh_datapath::core::policy::{Action, Direction, Peer, Rule, RuleSpec, Subject, Target};
 
-use self::answer::{bridge_decision, decision};
+use self::answer::{bridge_decision, bypass_decision, decision};
 use self::paths::{containers_of, paths_to_peer};
 use self::ruling::judge_paths;
+use super::bridges::Enforcement;
 use crate::api;
 use crate::daemon::Control;
-use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource};
-use crate::daemon::shared::state::DaemonState;
 use crate::host::dns::{host_resolvers, look_up_within};
 use crate::host::error::Error;
 
@@ -42,7 +41,11 @@ impl Control {
         let Target { peer, ports } = one_target(&self.lock().node, check)?;
         let timeout = check.lookup_timeout_ms.map_or(Duration::MAX, Duration::from_millis);
         let domain_addresses = self.resolve_if_domain(&subjects, &peer, timeout);
-        let bridged = self.bridged_among(&subjects);
+        // Containers reach each other only through vxmesh, so no host needs to be asked about that.
+        let is_container = matches!(peer, Peer::Name(_) | Peer::Label(..));
+        let enforcement = if is_container { Enforcement::default() } else { self.enforcement_for(&subjects) };
+        let mut bridged = self.bridged_among(&subjects);
+        bridged.retain(|id| !enforcement.holds(id, check.direction));
         let without_link_local = self.ends_without_link_local(&subjects, &peer, check);
 
         let state = self.lock();
@@ -70,12 +73,12 @@ impl Control {
         }
         let target = Target { peer, ports: judged_ports };
 
-        // A container can bypass a refusal of egress if it has an interface that no rule covers, such as one on
-        // Docker's bridge.
-        let is_egress_refused = paths.leave_overlay && ruling.direction == Direction::Egress && !ruling.passes();
-        if is_egress_refused && let Some(bypass) = uncovered_interface(&state, ruling.by) {
-            let reason = format!("{} -> {target} can bypass the rules: {}", check.subject, bypass.what);
-            return Ok(api::PolicyDecision { allowed: true, reason, ..Default::default() });
+        if paths.leave_overlay
+            && !ruling.passes()
+            && let Some(report) = enforcement.of(&ruling.by.id)
+            && let Some(bypass) = bypass_decision(check, &target, &ruling, report)
+        {
+            return Ok(bypass);
         }
 
         let mut decision = decision(tables, check, &target, &ruling);
@@ -130,15 +133,6 @@ impl Control {
 fn has_subnet_rule(node: &NodeState, endpoint: &EndpointRecord) -> bool {
     let mut rules = node.tables.rule_sets_of(endpoint).flat_map(|(_, set)| set.rules());
     rules.any(|rule| matches!(rule.target.peer, Peer::Prefix(_)))
-}
-
-/// The problem of a container on this host with an interface that no rule covers, such as one on Docker's bridge.
-fn uncovered_interface<'a>(state: &'a DaemonState, endpoint: &EndpointRecord) -> Option<&'a ActiveProblem> {
-    let endpoints = state.node.container_endpoints(&endpoint.id);
-    state.problems.of(ProblemSource::Bypasses).iter().find(|problem| {
-        problem.code.name == "bypass_by_interface"
-            && endpoints.iter().any(|endpoint| problem.object.as_ref() == Some(&endpoint.name))
-    })
 }
 
 fn one_target(node: &NodeState, check: &api::PolicyCheck) -> Result<Target, Error> {

@@ -97,6 +97,16 @@ problems! {
         Host bypass_by_interface[container](interface, limit, remedy) =>
             "container {container} can bypass its {limit} through another interface, {interface}"
             Do "{remedy}";
+        Host bridge_unfiltered[container](effect, why) =>
+            "the rules of container {container} cannot be applied exactly on Docker's bridge"
+            Because "{why}"
+            So "{effect}"
+            Do "make vxmesh's network its only one that is not internal, and restart the container"
+            Or "use Linux 4.17 or later with nf_tables";
+        Host bridge_routes_failed[container](why) => "container {container} cannot be routed around Docker's bridge"
+            Because "{why}"
+            So "it may have no egress"
+            Do "make vxmesh's network its only one that is not internal, and restart the container";
         Host bypass_by_port[container](port, although) =>
             "rootless Podman opens port {port} of {container} on this host {although}"
             Do "run the container without -p, or publish the port on 127.0.0.1";

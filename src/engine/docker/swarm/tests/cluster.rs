@@ -145,6 +145,8 @@ impl Cluster {
             engine: true,
             origin: None,
             engine_bridge: false,
+            bridge_ports: Vec::new(),
+            pauses_bridges: false,
             neighbour_effect: Default::default(),
             host_gateway: false,
             backend: None,

@@ -1,0 +1,354 @@
+//! Keeps the routing rules and the filter of one container, and knows what gets around them.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use vxmesh_controlplane::node::BridgePorts;
+use vxmesh_controlplane::tables::{Id, Protocol, listed};
+use vxmesh_datapath::core::policy::{EndpointPolicy, RefusedClients, refused_clients};
+
+use super::super::reply_routes::ranges;
+use super::filters;
+use super::find::{BridgeFinder, DockerBridge};
+use super::needs::{BridgeNeeds, RuleReach};
+use crate::daemon::monitor::problem::{ActiveProblem, codes};
+use crate::host::error::Error;
+use crate::host::net::netlink::{MovedTraffic, Netlink, ReplyPorts, RouteOverride, WayOut, can_route_by_port};
+use crate::host::net::nftables::filter::{AddressFilter, AddressRule, FilterState};
+use crate::host::sandbox::netns::Namespace;
+use crate::host::sandbox::sockets::has_tcp_connection_here;
+
+const OWN_RULES_REMEDY: &str = "only a network has these rules, so give them to the container or its service";
+
+/// What is in force in one container.
+#[derive(Debug, Default)]
+pub(in crate::daemon) struct BridgeGuard {
+    finder: BridgeFinder,
+    refused: ClientVerdicts,
+    moved: MovedTraffic,
+    /// Whether a VPN, a gateway container or another driver has the container's way out.
+    has_own_way_out: bool,
+    /// The interface on a bridge that has a default route.
+    bridge_with_default_route: Option<String>,
+    filter: AddressFilter,
+    /// Why `filter` is not in force.
+    filter_error: Option<String>,
+    /// The container's part of the host's filter, and why that is not in force.
+    host_rules: Vec<AddressRule>,
+    host_filter_error: Option<String>,
+    /// The ports that answer no outside client, because their clients cannot be filtered.
+    closed_ports: Vec<ReplyPorts>,
+    /// Whether the namespace may have routing rules or a filter, also from an earlier daemon.
+    is_installed: bool,
+}
+
+/// Whom the ingress rules refuse.
+#[derive(Debug)]
+enum ClientVerdicts {
+    Refused(Vec<RefusedClients>),
+    TooMany,
+}
+
+impl Default for ClientVerdicts {
+    fn default() -> ClientVerdicts {
+        ClientVerdicts::Refused(Vec::new())
+    }
+}
+
+/// Whether the calling thread's namespace has routing rules or a filter of a guard.
+pub(in crate::daemon) fn is_guarded_here() -> Result<bool, Error> {
+    Ok(Netlink::open()?.has_route_override()? || !AddressFilter::default().has_its_tables())
+}
+
+impl BridgeGuard {
+    /// Takes charge of what an earlier daemon has left in the namespace.
+    pub(in crate::daemon) fn inherit(&mut self) {
+        if !self.is_installed {
+            self.is_installed = true;
+            self.moved = MovedTraffic::OpenConnections;
+        }
+    }
+
+    pub(in crate::daemon) fn is_installed(&self) -> bool {
+        self.is_installed
+    }
+
+    /// Judges the outside clients by new `needs`.
+    pub(in crate::daemon) fn prepare(&mut self, needs: Option<&BridgeNeeds>) {
+        self.refused = ClientVerdicts::default();
+        if let Some(needs) = needs.filter(|needs| !needs.ingress_policies.is_empty()) {
+            let policies: Vec<&EndpointPolicy> = needs.ingress_policies.iter().map(|policy| &*policy.0).collect();
+            self.refused =
+                refused_clients(&policies, &needs.lan).map_or(ClientVerdicts::TooMany, ClientVerdicts::Refused);
+        }
+        self.derive_host_rules(needs);
+    }
+
+    /// Brings the calling thread's namespace in line with `needs`. `ways_out` has the addresses of each endpoint with
+    /// egress, and `ours` the indexes of all of vxmesh's interfaces.
+    pub(in crate::daemon) fn sync(
+        &mut self,
+        netlink: &Netlink,
+        host: &Namespace,
+        needs: Option<&BridgeNeeds>,
+        mut ways_out: Vec<(Id, WayOut)>,
+        ours: &[u32],
+    ) -> Result<(), Error> {
+        if self.finder.look(netlink, host)? {
+            self.derive_host_rules(needs);
+        }
+        if self.finder.bridges.is_empty() && !self.is_installed {
+            return Ok(());
+        }
+        self.read_routes(netlink, ours)?;
+
+        ways_out.sort_by_key(|(id, _)| needs.and_then(|needs| needs.ways_out.iter().position(|way| way == id)));
+        let ways_out: Vec<WayOut> = ways_out.into_iter().map(|(_, way)| way).collect();
+        let may_move = !self.has_own_way_out && needs.is_some_and(|needs| !needs.ways_out.is_empty());
+        let egress = needs.filter(|_| may_move).map_or(RuleReach::Nowhere, |needs| needs.egress);
+        let was_moved = self.moved != MovedTraffic::Nothing && !self.has_own_way_out;
+
+        // The filter comes first: it must be gone before the routes lead to the bridge again.
+        self.is_installed = true;
+        self.sync_filter(needs, egress);
+        self.closed_ports = needs.map(|needs| self.unfiltered_ports(needs)).unwrap_or_default();
+
+        self.moved = if self.has_bridge_within(egress) {
+            MovedTraffic::All
+        } else if was_moved {
+            MovedTraffic::OpenConnections
+        } else {
+            MovedTraffic::Nothing
+        };
+        netlink.sync_route_override(&self.route_override(needs, egress, &ways_out))?;
+
+        // Look only now, when new connections take the bridge again.
+        if self.moved == MovedTraffic::OpenConnections && !has_connection_by(&ways_out, netlink)? {
+            self.moved = MovedTraffic::Nothing;
+            netlink.sync_route_override(&self.route_override(needs, egress, &ways_out))?;
+        }
+
+        self.is_installed =
+            self.moved != MovedTraffic::Nothing || !self.filter.is_empty() || self.filter_error.is_some();
+        Ok(())
+    }
+
+    /// Removes all from the calling thread's namespace, whose container has left its last network of ours.
+    pub(in crate::daemon) fn withdraw() -> Result<(), Error> {
+        let unfiltered = AddressFilter::default().install(FilterState::Stateful);
+        Netlink::open()?.sync_route_override(&RouteOverride::default()).and(unfiltered)
+    }
+
+    fn bridges_within(&self, reach: RuleReach) -> impl Iterator<Item = &DockerBridge> {
+        self.finder.bridges.iter().filter(move |bridge| bridge.is_within(reach))
+    }
+
+    fn has_bridge_within(&self, reach: RuleReach) -> bool {
+        self.bridges_within(reach).next().is_some()
+    }
+
+    fn read_routes(&mut self, netlink: &Netlink, ours: &[u32]) -> Result<(), Error> {
+        let links: Vec<_> = self.finder.bridges.iter().map(|bridge| bridge.attached.clone()).collect();
+        self.has_own_way_out = netlink.has_own_way_out(&links, ours)?;
+
+        let routes = netlink.routes()?;
+        let has_default_route = |index| routes.iter().any(|route| route.is_catch_all() && route.index == Some(index));
+        let with_route = links.into_iter().find(|bridge| has_default_route(bridge.link.index));
+        self.bridge_with_default_route = with_route.map(|bridge| bridge.link.name);
+        Ok(())
+    }
+
+    /// Installs the filter that closes the bridges within `egress`, and judges clients as `needs` say.
+    fn sync_filter(&mut self, needs: Option<&BridgeNeeds>, egress: RuleReach) {
+        let outbound = self.bridges_within(egress).flat_map(filters::neighbours_only).collect();
+        let mut filter = AddressFilter { inbound: Vec::new(), outbound };
+        for bridge in self.bridges_within(needs.map_or(RuleReach::Nowhere, |needs| needs.ingress)) {
+            match &self.refused {
+                ClientVerdicts::Refused(refused) if needs.is_some_and(|needs| !needs.is_paused) => {
+                    filter.inbound.extend(filters::inbound(bridge, refused));
+                }
+                _ => filter.inbound.extend(filters::neighbours_only(bridge)),
+            }
+        }
+
+        if filter != self.filter || self.filter_error.is_some() || !filter.has_its_tables() {
+            self.filter_error = filter.install(FilterState::Stateful).err().map(|e| e.to_string());
+            self.filter = filter;
+        }
+    }
+
+    /// The published ports at which the rules refuse somebody, if there is no filter to do that.
+    fn unfiltered_ports(&self, needs: &BridgeNeeds) -> Vec<ReplyPorts> {
+        let must_close = self.filter_error().is_some() && self.has_bridge_within(needs.ingress);
+        if !must_close || !can_route_by_port() {
+            return Vec::new();
+        }
+
+        let mut ports = Vec::new();
+        for run in &needs.ports {
+            match &self.refused {
+                ClientVerdicts::Refused(refused) if !needs.is_paused => {
+                    let targets = filters::refusals_at(run, refused).flat_map(|(_, targets)| targets);
+                    ports.extend(targets.map(|target| (run.protocol, target)));
+                }
+                _ => ports.extend(targets_of(run)),
+            }
+        }
+        ranges(&ports)
+    }
+
+    fn route_override<'a>(
+        &'a self,
+        needs: Option<&BridgeNeeds>,
+        egress: RuleReach,
+        ways_out: &'a [WayOut],
+    ) -> RouteOverride<'a> {
+        let runs = needs.iter().flat_map(|needs| &needs.ports);
+        let udp = runs.filter(|run| run.protocol == Protocol::Udp && can_route_by_port());
+        let reach = if self.moved == MovedTraffic::All { egress } else { RuleReach::AllBridges };
+        RouteOverride {
+            moved: self.moved,
+            bridges: self.bridges_within(reach).map(|bridge| &bridge.attached).collect(),
+            ways_out,
+            udp_ports: ranges(&Vec::from_iter(udp.flat_map(targets_of))),
+            closed_ports: self.closed_ports.clone(),
+        }
+    }
+
+    /// Derives the container's part of the host's filter. Its own rules need no visit for that, so the filter can be in
+    /// force before a pause ends.
+    fn derive_host_rules(&mut self, needs: Option<&BridgeNeeds>) {
+        let applies =
+            |needs: &&BridgeNeeds| needs.ingress == RuleReach::AllBridges || self.has_bridge_within(needs.ingress);
+        self.host_rules = match (&self.refused, needs.filter(applies)) {
+            (ClientVerdicts::Refused(refused), Some(needs)) => filters::at_docker_proxy(&needs.ports, refused),
+            _ => Vec::new(),
+        };
+    }
+
+    pub(in crate::daemon) fn host_rules(&self) -> &[AddressRule] {
+        &self.host_rules
+    }
+
+    /// Records why the host's filter is not in force, if the container needs it. Its next visit then closes its ports.
+    pub(in crate::daemon) fn note_host_filter(&mut self, error: Option<&String>) {
+        self.host_filter_error = error.filter(|_| !self.host_rules.is_empty()).cloned();
+    }
+
+    /// Why one of the two filters is not in force.
+    fn filter_error(&self) -> Option<&String> {
+        self.filter_error.as_ref().or(self.host_filter_error.as_ref())
+    }
+
+    /// Whether the container's way out leads through vxmesh, and through no bridge.
+    pub(in crate::daemon) fn holds_egress(&self, needs: &BridgeNeeds) -> bool {
+        self.moved == MovedTraffic::All && self.uncovered_default_route(needs).is_none()
+    }
+
+    /// Whether the container's ingress rules apply to the ports that Docker has opened.
+    pub(in crate::daemon) fn holds_ingress(&self, needs: &BridgeNeeds) -> bool {
+        let is_enforced = self.filter_error().is_none() || can_route_by_port();
+        is_enforced && self.has_bridge_within(needs.ingress)
+    }
+
+    /// The addresses of the other containers on the bridges, to which no rule applies.
+    pub(in crate::daemon) fn neighbours(&self) -> Vec<RangeInclusive<IpAddr>> {
+        self.finder.bridges.iter().flat_map(DockerBridge::neighbours).flatten().collect()
+    }
+
+    /// The indexes of the container's interfaces on bridges.
+    pub(in crate::daemon) fn ifindexes(&self) -> Vec<u32> {
+        self.finder.bridges.iter().map(|bridge| bridge.attached.link.index).collect()
+    }
+
+    /// The interface on a bridge whose default route the container's connections still take.
+    fn uncovered_default_route(&self, needs: &BridgeNeeds) -> Option<&String> {
+        let is_covered = |name: &String| {
+            let mut covered = self.bridges_within(needs.egress).filter(|_| self.moved == MovedTraffic::All);
+            covered.any(|bridge| bridge.attached.link.name == *name)
+        };
+        self.bridge_with_default_route.as_ref().filter(|name| !is_covered(name))
+    }
+
+    /// The problem of the container `name` if a bridge leads around its egress rules.
+    pub(in crate::daemon) fn egress_bypass(&self, name: &str, needs: &BridgeNeeds) -> Option<ActiveProblem> {
+        let first = self.finder.bridges.first().filter(|_| needs.egress != RuleReach::Nowhere && !needs.is_paused)?;
+        let (interface, remedy) = match self.uncovered_default_route(needs) {
+            uncovered if self.has_own_way_out => (
+                uncovered.unwrap_or(&first.attached.link.name),
+                "vxmesh leaves the routes of a VPN or a gateway container alone, so keep the container off Docker's \
+                 bridges",
+            ),
+            None => return None,
+            Some(interface) if needs.ways_out.is_empty() => {
+                (interface, "make that network internal, or connect the container to a vxmesh network that is not")
+            }
+            Some(interface) => (interface, OWN_RULES_REMEDY),
+        };
+        Some(codes::bypass_by_interface(name, format!("{interface:?}"), "rules", remedy))
+    }
+
+    /// The problem of the container `name` if a bridge leads around its ingress rules, or around a rate that it has.
+    pub(in crate::daemon) fn other_bypass(
+        &self,
+        name: &str,
+        needs: &BridgeNeeds,
+        has_rate: bool,
+    ) -> Option<ActiveProblem> {
+        let interface = self.bridge_with_default_route.as_ref()?;
+        let has_open_port = needs.ports.iter().any(|run| !run.address.is_loopback());
+        let is_unfiltered = !self.has_bridge_within(needs.ingress);
+
+        let (limit, remedy) = if needs.ingress != RuleReach::Nowhere && has_open_port && is_unfiltered {
+            ("ingress rules", OWN_RULES_REMEDY)
+        } else if has_rate && (!self.holds_egress(needs) || has_open_port) {
+            match self.bridges_within(RuleReach::GatewayBridge).next() {
+                Some(_) => ("rate", "restart the container, so that it no longer has an interface on Docker's bridge"),
+                None => ("rate", "disconnect the container from that network, or make the network internal"),
+            }
+        } else {
+            return None;
+        };
+        Some(codes::bypass_by_interface(name, format!("{interface:?}"), limit, remedy))
+    }
+
+    /// The problem of the container `name` if its filter, or the replies of its UDP ports, cannot be as they should.
+    pub(in crate::daemon) fn shortcoming(&self, name: &str, needs: &BridgeNeeds) -> Option<ActiveProblem> {
+        let has_udp_port = needs.ports.iter().any(|run| run.protocol == Protocol::Udp);
+        let (effect, why) = match self.filter_error() {
+            Some(why) if self.closed_ports.is_empty() => ("some connections there bypass its rules".to_owned(), &**why),
+            Some(why) => (format!("its ports {} answer no client from outside", port_list(&self.closed_ports)), &**why),
+            None if matches!(self.refused, ClientVerdicts::TooMany) && self.holds_ingress(needs) => (
+                "its published ports are closed".to_owned(),
+                "its ingress rules have thousands of subnets and hundreds of ports",
+            ),
+            None if self.moved == MovedTraffic::All && has_udp_port && !can_route_by_port() => (
+                "its published UDP ports may not answer".to_owned(),
+                "routing rules cannot name ports before Linux 4.17",
+            ),
+            None => return None,
+        };
+        Some(codes::bridge_unfiltered(name, effect, why))
+    }
+}
+
+fn targets_of(run: &BridgePorts) -> impl Iterator<Item = (Protocol, u16)> {
+    run.targets().map(|target| (run.protocol, target))
+}
+
+/// `80/tcp, 5000-5010/udp`.
+fn port_list(ports: &[ReplyPorts]) -> String {
+    listed(ports.iter().map(|(protocol, ports)| match ports.start() == ports.end() {
+        true => format!("{}/{protocol}", ports.start()),
+        false => format!("{}-{}/{protocol}", ports.start(), ports.end()),
+    }))
+}
+
+/// Whether the calling thread's namespace has a TCP connection through the gateway of one of `ways_out`.
+fn has_connection_by(ways_out: &[WayOut], netlink: &Netlink) -> Result<bool, Error> {
+    let routes = netlink.routes()?;
+    has_tcp_connection_here(&|own, peer| {
+        let mut ways = ways_out.iter().filter(|way| way.address == own);
+        ways.any(|way| !routes.iter().any(|it| it.index == Some(way.link.index) && it.destination.contains(&peer)))
+    })
+}
