@@ -45,6 +45,12 @@ if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
     systemctl kill vxmesh.service 2>/dev/null || :
     ip link delete vxmesh0 2>/dev/null || :
     for family in -4 -6; do ip $family rule delete iif lo table 4789 2>/dev/null || :; done
+    # The copy of DOCKER-USER for the ports of Docker's containers.
+    for iptables in iptables ip6tables; do
+        chains=$($iptables -w -S 2>/dev/null | sed -n 's/^-N \(VXMESH-[0-9A-Za-z]*\)$/\1/p')
+        $iptables -w -D INPUT -j VXMESH-INPUT 2>/dev/null || :
+        for step in -F -X; do for chain in $chains; do $iptables -w $step "$chain" || :; done; done
+    done
 fi
 
 %postun

@@ -19,7 +19,7 @@ use crate::host::dns::{GatewayResolvConfs, container_files, etc_netns, nofollow,
 use crate::host::helper::channel::HelperReply;
 use crate::host::helper::protocol::{HelperError, HelperSetup, is_in_etc_netns, refusal};
 use crate::host::helper::{HelperRequest, NamespaceRequest};
-use crate::host::net::iptables;
+use crate::host::net::{docker_user, iptables};
 use crate::host::os::socket_file;
 use crate::host::privsep::system_files;
 use crate::host::process::edge_process::{self, EDGE_SOCKET};
@@ -205,6 +205,9 @@ fn in_namespace(request: NamespaceRequest, fds: &[OwnedFd]) -> io::Result<Helper
         (NamespaceRequest::OpenPlainTap(name), _) => HelperReply::of_fd(tap::open_plain(&name)?),
         (NamespaceRequest::ThreadedNapi(name), _) => HelperReply::of(interface::enable_threaded_napi(&name)?),
         (NamespaceRequest::Iptables(call), _) => HelperReply::of(iptables::try_run(call)?),
+        (NamespaceRequest::CopyDockerUser { is_ipv6, ports }, _) => {
+            HelperReply::of(docker_user::update_copy(is_ipv6, ports)?)
+        }
         (NamespaceRequest::SteerDns, [udp, tcp]) => HelperReply::of_fd(sk_lookup::steer(udp, tcp)?),
         (NamespaceRequest::SteerDns, _) => Err(ErrorKind::InvalidInput.into()),
     })

@@ -38,7 +38,8 @@ echo "$*" >>/run/iptables-calls
 PATH=${PATH#/run/bin:} exec iptables "$@"
 "#;
 
-const CONFINED: &str = concat!("#!/bin/sh\nVXMESH_USER=nobody exec '", env!("CARGO_BIN_EXE_vxmesh"), "' \"$@\"\n");
+pub(crate) const CONFINED: &str =
+    concat!("#!/bin/sh\nVXMESH_USER=nobody exec '", env!("CARGO_BIN_EXE_vxmesh"), "' \"$@\"\n");
 
 /// Runs vxmesh where it finds no programs.
 const WITHOUT_PROGRAMS: &str = concat!("#!/bin/sh\nPATH=/nowhere exec '", env!("CARGO_BIN_EXE_vxmesh"), "' \"$@\"\n");
@@ -79,7 +80,7 @@ fn names_are_found_beside_rules_of_nftables_without_any_program() {
 }
 
 /// Puts a script in the place of a program.
-fn replace(host: &Host, program: &str, script: &str) {
+pub(crate) fn replace(host: &Host, program: &str, script: &str) {
     // The kernel does not run a file that a child of another test has inherited open.
     fs::write(host.file("/run/script"), script).unwrap();
     host.run(&format!("install /run/script /run/bin/{program}"));

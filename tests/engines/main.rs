@@ -21,6 +21,7 @@
 //! | [`same_as_bridge`] | Compose projects work the same when their shared network becomes vxmesh's |
 //! | [`beside_swarm`] | subnets, ports and names that vxmesh shares with Swarm |
 //! | [`bridge_diagnoses`] | `policy` and `explain` for containers on Docker's bridge |
+//! | [`docker_user`] | the host's rules in DOCKER-USER, for containers off Docker's bridge |
 //! | [`files`] | files that vxmesh has not made stay |
 //! | [`firewalls`] | names beside Docker's resolver, with iptables and with nftables |
 //! | [`podman`] | Podman 4, by the CNI plug-in |
@@ -47,6 +48,7 @@ mod beside_swarm;
 mod bridge_diagnoses;
 mod containerd;
 mod context;
+mod docker_user;
 mod files;
 mod firewalls;
 mod hosts;

@@ -21,6 +21,7 @@ pub mod targets {
     pub mod connections;
     pub mod docker_context;
     pub mod docker_reader;
+    pub mod docker_user;
     pub mod ecn;
     pub mod edge;
     pub mod entry;

@@ -42,8 +42,8 @@ macro_rules! replay_targets {
 }
 
 replay_targets! {
-    adopt, allow_file, balance, coalesce, connections, docker_context, docker_reader, ecn, edge, entry, envelope,
-    extension, frame, handover, handshake, helper, http_proxy, inspector, link_message, machine, mss, names,
+    adopt, allow_file, balance, coalesce, connections, docker_context, docker_reader, docker_user, ecn, edge, entry,
+    envelope, extension, frame, handover, handshake, helper, http_proxy, inspector, link_message, machine, mss, names,
     outside_icmp, peer_query, proc_tables, seal_pair, sealed, split, stream, switch, tls, token, vnet, vxlan,
 }
 

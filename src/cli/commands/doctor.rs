@@ -109,7 +109,7 @@ impl DoctorReport {
             all_obstacles.extend_from_slice(&found.obstacles);
         }
 
-        // The rules in the iptables chain DOCKER-USER do not apply to the ports that vxmesh publishes.
+        // The rules in the iptables chain DOCKER-USER do not apply to the ports of services.
         let bypassed_firewall_rules = if has_docker { user_chain::notes() } else { Vec::new() };
         let mut report = DoctorReport {
             works: None,

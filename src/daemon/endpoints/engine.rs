@@ -37,6 +37,7 @@ use vxmesh_datapath::wire::mac::Mac;
 pub use self::gateway::HostPortRequest;
 use crate::api;
 use crate::daemon::Control;
+pub(crate) use crate::daemon::components::edge::PublishedSocket;
 use crate::daemon::shared::state::random;
 use crate::host::error::Error;
 use crate::host::net::netlink::{InterfaceSetup, Netlink};

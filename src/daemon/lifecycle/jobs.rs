@@ -70,6 +70,8 @@ pub(in crate::daemon) fn start_gossip_jobs(control: &Arc<Control>) -> Result<(),
 fn start_thread_jobs(control: &Arc<Control>) -> Result<(), Error> {
     let supervisor = &control.supervisor;
     supervisor.spawn_thread(Job::EDGE, infallible(control, |control| control.edge.reconcile()))?;
+    supervisor.spawn_thread(Job::DOCKER_USER, fallible(control, |control| control.edge.follow_docker_user()))?;
+    wake_when(control, Job::DOCKER_USER, |control| control.edge.must_follow_docker_user());
 
     supervisor.spawn_thread(Job::INTERFACES, interfaces_job(control.clone()))?;
     supervisor.spawn_thread(Job::ROUTES, infallible(control, |control| control.sandboxes.refresh()))?;

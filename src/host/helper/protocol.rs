@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind, Read};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
@@ -125,6 +125,20 @@ pub(crate) enum NamespaceRequest {
     /// Also comes with a UDP socket and a TCP socket.
     SteerDns,
     Iptables(IptablesCall),
+    /// Makes INPUT apply the rules of DOCKER-USER to these ports, and to no others. The helper reads the rules itself.
+    CopyDockerUser {
+        is_ipv6: bool,
+        ports: Vec<DockerPort>,
+    },
+}
+
+/// A published port, as Docker's firewall rules need to know it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct DockerPort {
+    pub(crate) at: SocketAddr,
+    pub(crate) udp: bool,
+    /// The port in the container.
+    pub(crate) target: u16,
 }
 
 /// All that vxmesh asks of iptables. No call has a text: an argument such as `--modprobe` would run a program as root.
@@ -220,7 +234,10 @@ impl HelperRequest {
             // These name no path, process or container.
             HelperRequest::ProcessNamespaces
             | HelperRequest::InNamespace(
-                NamespaceRequest::OpenTun | NamespaceRequest::SteerDns | NamespaceRequest::Iptables(_),
+                NamespaceRequest::OpenTun
+                | NamespaceRequest::SteerDns
+                | NamespaceRequest::Iptables(_)
+                | NamespaceRequest::CopyDockerUser { .. },
             )
             | HelperRequest::LoadQueueFilter
             | HelperRequest::ReadSystemFile(_)

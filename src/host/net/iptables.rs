@@ -3,9 +3,9 @@
 //! The root helper runs them for a confined daemon: before version 1.8.6, iptables-legacy ignores XTABLES_LOCKFILE, and
 //! only root can open its lock.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 
@@ -53,18 +53,9 @@ pub(crate) fn try_run(call: IptablesCall) -> Result<IptablesOutcome, Error> {
         return outcome.map_err(|e| Error::Failed(e.to_string()));
     }
 
-    let program = program(call);
+    let program = program(is_for_ipv6(call));
     let arguments = arguments(call);
-    let mut command = Command::new(program);
-    command.arg("--wait").args(arguments.split(' '));
-    // The default lock file may be read-only for a systemd service, so use one in the daemon's runtime directory, if
-    // that exists.
-    let directory = Path::new(LOCK_DIRECTORY);
-    if directory.is_dir() {
-        command.env("XTABLES_LOCKFILE", directory.join("xtables.lock"));
-    }
-
-    let output = match command.output() {
+    let output = match command(program).args(arguments.split(' ')).output() {
         Ok(output) => output,
         Err(e) if e.kind() == ErrorKind::NotFound => {
             return Ok(IptablesOutcome::Absent(format!("cannot run {program}: {e}")));
@@ -82,13 +73,43 @@ pub(crate) fn try_run(call: IptablesCall) -> Result<IptablesOutcome, Error> {
     Err(Error::Failed(why))
 }
 
-pub(crate) fn program(call: IptablesCall) -> &'static str {
-    match call {
-        IptablesCall::List(
-            IptablesListing::DockerUser { is_ipv6: true } | IptablesListing::FilterTable { is_ipv6: true },
-        ) => "ip6tables",
-        _ => "iptables",
+/// Applies all commands of `script` at once, and leaves other rules alone. A confined daemon cannot call this: the root
+/// helper accepts no text.
+pub(super) fn restore(is_ipv6: bool, script: &str) -> Result<(), Error> {
+    let program = format!("{}-restore", program(is_ipv6));
+    let mut command = command(&program);
+    command.arg("--noflush").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(failed(format!("cannot run {program}")))?;
+
+    // The program stops reading at its first error, and its message says more than the broken pipe.
+    let written = child.stdin.take().map_or(Ok(()), |mut input| input.write_all(script.as_bytes()));
+    let output = child.wait_with_output().map_err(failed(format!("cannot run {program}")))?;
+    if !output.status.success() {
+        let message = String::from_utf8_lossy(&output.stderr);
+        return Err(Error::Failed(format!("{program}: {}", Vec::from_iter(message.split_whitespace()).join(" "))));
     }
+    written.map_err(failed(format!("cannot write to {program}")))
+}
+
+fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.arg("--wait");
+    // The default lock file may be read-only for a systemd service, so use one in the daemon's runtime directory, if
+    // that exists.
+    let directory = Path::new(LOCK_DIRECTORY);
+    if directory.is_dir() {
+        command.env("XTABLES_LOCKFILE", directory.join("xtables.lock"));
+    }
+    command
+}
+
+pub(crate) fn program(is_ipv6: bool) -> &'static str {
+    if is_ipv6 { "ip6tables" } else { "iptables" }
+}
+
+fn is_for_ipv6(call: IptablesCall) -> bool {
+    use IptablesListing::{DockerUser, FilterTable};
+    matches!(call, IptablesCall::List(DockerUser { is_ipv6: true } | FilterTable { is_ipv6: true }))
 }
 
 /// Separated by spaces.

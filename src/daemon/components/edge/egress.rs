@@ -8,7 +8,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::forward;
 use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{InterfaceAddress, Protocol, PublishedPortState};
-use vxmesh_datapath::core::plan::{Egress, EgressDenyList, IngressTarget, PortId, UdpSourcePorts};
+use vxmesh_datapath::core::plan::{Egress, EgressDenyList, ForwardFilter, IngressTarget, PortId, UdpSourcePorts};
 use vxmesh_datapath::core::policy::{Direction, LanSubnets};
 use vxmesh_datapath::wire::mac::Mac;
 
@@ -41,6 +41,8 @@ pub(super) struct HostLocation<'a> {
     /// The anycast addresses of its subnets, at which it answers too.
     pub(super) anycast: &'a BTreeSet<IpAddr>,
     pub(super) lan: &'a LanSubnets,
+    /// What its firewall refuses to Docker's containers.
+    pub(super) forward: &'a ForwardFilter,
 }
 
 /// Enables egress and ingress in the data plane, by publishing a plan with the deny list and the targets of the
@@ -58,7 +60,7 @@ pub(super) fn open(
     // Build the table for hairpin NAT: where a container's connection to a host's published port leads.
     let bindings = state.node.tables.called(port_states, location.addresses);
     let own = location.addresses.iter().map(|(_, ip)| ip).chain(location.anycast);
-    let rules = deny_list(shared, &state, own.copied().collect());
+    let rules = deny_list(shared, &state, own.copied().collect(), location.forward.clone());
     let replica = state.node.machine.replica();
     let nodes = replica.members().filter_map(|id| Some((id.0, replica.node(&id)?.vtep)));
     let (node_ids, hosts) = nodes.unzip();
@@ -93,7 +95,7 @@ pub(super) fn close(shared: &DaemonShared) {
 
 /// Builds the list of destinations that containers must not reach by egress, such as this host itself and vxmesh's own
 /// sockets, with the exceptions to it. `own` are this host's addresses.
-fn deny_list(shared: &DaemonShared, state: &DaemonState, own: Vec<IpAddr>) -> EgressDenyList {
+fn deny_list(shared: &DaemonShared, state: &DaemonState, own: Vec<IpAddr>, forward: ForwardFilter) -> EgressDenyList {
     let metrics_port = shared.options.metrics.map_or(DEFAULT_PEER_METRICS_PORT, |at| at.port());
     let host_ports = host_ports_open_to_all(shared, state, &own);
     let ContainerExceptions { host_clients, undecided, container_resolvers } = container_exceptions(state, &own);
@@ -119,6 +121,7 @@ fn deny_list(shared: &DaemonShared, state: &DaemonState, own: Vec<IpAddr>) -> Eg
 
         // The servers that may see a container's source port below 1024.
         privileged: state.allow_privileged_ports.clone(),
+        forward,
     }
 }
 

@@ -3,7 +3,7 @@
 //! The process outlives the daemon, and with it the connections. The next daemon finds it by its
 //! socket.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -21,6 +21,7 @@ use vxmesh_datapath::core::switch::RefusedPacket;
 use vxmesh_datapath::workers::edge::EdgeLink;
 
 use self::docker_mesh::DockerMeshPorts;
+use self::docker_user::{DockerUserNeeds, DockerUserRules};
 use self::host_tap::HostTap;
 use self::other_family::OtherFamilyPorts;
 use self::ports::{ClosedPorts, OwnAddresses, RunningEdge};
@@ -29,6 +30,7 @@ use crate::api;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::shared::state::{DaemonShared, locked};
 use crate::host::error::{Error, failed};
+use crate::host::helper::protocol::DockerPort;
 use crate::host::net::netlink::{Netlink, has_ipv6};
 use crate::host::process::bindings;
 use crate::host::process::edge_process::EDGE_SOCKET;
@@ -38,6 +40,7 @@ use crate::host::sandbox::netns::Namespace;
 use crate::host::sandbox::tx_stats::{self, TxStats};
 
 mod docker_mesh;
+mod docker_user;
 mod egress;
 mod host_addresses;
 mod host_tap;
@@ -66,6 +69,14 @@ pub(in crate::daemon) struct EdgeSupervisor {
     state: Mutex<EdgeSupervisorState>,
     /// Held for a moment only, so that `status` does not wait for the process.
     last_status: Mutex<EdgeStatus>,
+    docker_user: DockerUserRules,
+}
+
+/// The socket of a published port.
+pub(crate) struct PublishedSocket {
+    pub(crate) port: DockerPort,
+    /// Whether it is a Docker container's own, to which vxmesh applies DOCKER-USER.
+    pub(crate) is_of_docker: bool,
 }
 
 #[derive(Debug, Default)]
@@ -149,7 +160,18 @@ struct EdgeStatus {
 
 impl EdgeSupervisor {
     pub(in crate::daemon) fn new(shared: Arc<DaemonShared>) -> EdgeSupervisor {
-        EdgeSupervisor { shared, state: Mutex::default(), last_status: Mutex::default() }
+        let docker_user = DockerUserRules::new(shared.clone());
+        EdgeSupervisor { shared, state: Mutex::default(), last_status: Mutex::default(), docker_user }
+    }
+
+    /// Whether [`EdgeSupervisor::follow_docker_user`] has anything to do.
+    pub(in crate::daemon) fn must_follow_docker_user(&self) -> bool {
+        self.docker_user.has_work()
+    }
+
+    /// Applies the present rules of DOCKER-USER: to ports at once, and to egress at the next reconciliation. Blocks.
+    pub(in crate::daemon) fn follow_docker_user(&self) -> Result<(), Error> {
+        self.docker_user.refresh()
     }
 
     /// Brings the edge process in line with the tables: starts or stops it, opens and closes published ports, updates
@@ -162,6 +184,7 @@ impl EdgeSupervisor {
             self.reconcile_process(edge);
         } else {
             self.stop_edge(edge);
+            self.docker_user.keep_only(&DockerUserNeeds::of(&self.shared, &[]));
         }
 
         let unchanged = edge.addresses.take().filter(|last| !last.changes.may_have_happened());
@@ -183,6 +206,7 @@ impl EdgeSupervisor {
         let reachable = self.record_reachable_families(edge.addresses.as_ref());
         let other_family = self.find_other_family_ports(&reachable, &port_states);
         let mut problems = edge.collect_problems(egress_problem, &port_states);
+        problems.extend(self.docker_user.problems());
         problems.extend(other_family.problems(&self.shared.lock().node.tables));
         self.shared.report_problems(ProblemSource::Edge, problems);
 
@@ -266,7 +290,12 @@ impl EdgeSupervisor {
         match addresses {
             Ok(own) => {
                 let tap_port = self.reconcile_host_tap(&mut edge.host_tap, own);
+
+                let needs = DockerUserNeeds::of(&self.shared, port_states);
+                running.uncovered = self.docker_user.cover(&needs);
+                running.forward = self.docker_user.forward_filter();
                 running.reconcile_ports(&self.shared, tap_port, port_states, own, suspended, &mut edge.failed);
+                self.docker_user.keep_only(&needs);
                 None
             }
             // The egress deny list needs the host's addresses, so egress is closed without them.
@@ -301,15 +330,18 @@ impl EdgeSupervisor {
         namespace.map_or(Ok(None), |namespace| namespace.run(|| tx_stats::of_interface(EDGE_TAP_NAME)))
     }
 
-    /// The sockets of this host's published ports, each with its port in the containers.
-    pub(in crate::daemon) fn published_sockets(&self) -> Result<BTreeSet<(ListenSocket, u16)>, Error> {
+    /// The sockets of this host's published ports.
+    pub(in crate::daemon) fn published_sockets(&self) -> Result<Vec<PublishedSocket>, Error> {
         let addresses = ports::own_addresses(&self.shared)?;
-        let port_states = self.shared.lock().node.tables.published_port_states(&addresses.all);
+        let mut state = self.shared.lock();
+        let port_states = state.node.tables.published_port_states(&addresses.all);
 
-        let mut sockets = BTreeSet::new();
+        let mut sockets = Vec::new();
         for port_state in &port_states {
-            for (socket, _) in port_state.bindings.iter().flatten() {
-                sockets.insert((*socket, port_state.port.target));
+            let is_of_docker = state.is_of_docker(&port_state.owner);
+            for (ListenSocket { at, udp }, _) in port_state.bindings.iter().flatten().copied() {
+                let port = DockerPort { at, udp, target: port_state.port.target };
+                sockets.push(PublishedSocket { port, is_of_docker });
             }
         }
         Ok(sockets)
@@ -481,6 +513,8 @@ impl EdgeSupervisor {
             next,
             lingering: BTreeMap::new(),
             local_address: None,
+            uncovered: BTreeMap::new(),
+            forward: Default::default(),
         })
     }
 

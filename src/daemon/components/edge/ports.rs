@@ -10,7 +10,7 @@ use vxmesh_controlplane::tables::{
     Id, InterfaceAddress, ListenSocket, PortClosedReason, PortRange, Protocol, Published, PublishedPortState,
 };
 use vxmesh_datapath::core::edge::message::EdgeOrder;
-use vxmesh_datapath::core::plan::{IngressTarget, PortId, UdpSourcePorts};
+use vxmesh_datapath::core::plan::{ForwardFilter, IngressTarget, PortId, UdpSourcePorts};
 use vxmesh_datapath::core::policy::{LanSubnets, is_public};
 use vxmesh_datapath::workers::edge::{EdgeLink, ReportedPortRoom};
 
@@ -110,6 +110,10 @@ pub(super) struct RunningEdge {
     pub(super) lingering: BTreeMap<ListenSocket, Instant>,
     /// Behind 1:1 NAT: the address to which the sockets of the public one are bound.
     pub(super) local_address: Option<IpAddr>,
+    /// The sockets that must not open, because the rules of DOCKER-USER are not in force for them, with the reason.
+    pub(super) uncovered: BTreeMap<ListenSocket, String>,
+    /// Those rules, for egress.
+    pub(super) forward: ForwardFilter,
 }
 
 impl RunningEdge {
@@ -178,6 +182,12 @@ impl RunningEdge {
         self.close_if_family_changed(shared, &wanted);
         self.keep_udp_ports_of_missing_addresses(shared, &mut wanted);
         self.linger(suspended, &mut wanted);
+        // A port that is open already stays so: it may still have its rules, and a site must outlast a failed reading.
+        for (socket, reason) in self.uncovered.iter().filter(|(socket, _)| !self.bindings.contains_key(socket)) {
+            if wanted.remove(socket).is_some() {
+                failed.insert(*socket, reason.clone());
+            }
+        }
         // The ports that exceed the edge's limit on open files move from `wanted` to `failed`.
         if let Some(room) = self.port_room.get() {
             port_room::fit(room, &self.bindings, &mut wanted, failed);
@@ -199,7 +209,7 @@ impl RunningEdge {
         let targets = self.bindings.iter().filter_map(|(at, listener)| Some((*listener, *wanted.get(at)?)));
         let udp_sources = self.udp_sources(shared, port_states, wanted, first_new_listener);
         let OwnAddresses { all, anycast, lan, .. } = own_addresses;
-        let location = egress::HostLocation { addresses: all, anycast, lan };
+        let location = egress::HostLocation { addresses: all, anycast, lan, forward: &self.forward };
         egress::open(shared, tap_port, targets.into_map(), udp_sources, port_states, location);
 
         // The data plane is connected to a new edge process only now that it knows the ports.

@@ -153,6 +153,11 @@ impl RouteLookup<'_> {
             let problem = lost_bridge.unwrap_or_else(|| closed_address_problem(&steps.here, &egress.rules, to));
             return Err(steps.fail(StepKind::Route, format!("{ip} is blocked for containers"), problem));
         }
+        let mut addresses = self.source.addresses().filter(|from| from.is_ipv6() == ip.is_ipv6());
+        if let Some(rule) = addresses.find_map(|from| egress.rules.refusing_docker_rule(from, to, protocol.number())) {
+            let problem = format!("the firewall of host {} has the rule `{rule}`: change or delete it", steps.here);
+            return Err(steps.fail(StepKind::Route, format!("{ip} is blocked for Docker's containers"), problem));
+        }
         steps.ok(StepKind::Route, format!("{ip} is an external address that containers may reach"));
         Ok(NextHop::Elsewhere)
     }

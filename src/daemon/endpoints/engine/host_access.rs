@@ -1,12 +1,13 @@
 //! What engines need to know and say about this host's own addresses and ports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use vxmesh_controlplane::tables::{Id, ListenSocket};
+use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::policy::is_public;
 
 use crate::daemon::Control;
+use crate::daemon::components::edge::PublishedSocket;
 use crate::host::error::Error;
 use crate::host::net::netlink::Netlink;
 use crate::host::storage::engine_ports::EnginePorts;
@@ -75,8 +76,17 @@ impl Control {
         self.lock().containers_with_hidden_clients = names;
     }
 
-    /// The sockets of this host's published ports, each with its port in the containers. Blocks.
-    pub(crate) fn published_sockets(&self) -> Result<BTreeSet<(ListenSocket, u16)>, Error> {
+    /// Records the addresses that each endpoint's container has on networks of other drivers. Rules in DOCKER-USER know
+    /// the container by those. Blocks.
+    pub(crate) fn set_addresses_on_other_drivers(&self, addresses: BTreeMap<Id, Vec<IpAddr>>) {
+        if self.lock().addresses_on_other_drivers != addresses {
+            self.lock().addresses_on_other_drivers = addresses;
+            self.edge.reconcile();
+        }
+    }
+
+    /// The sockets of this host's published ports. Blocks.
+    pub(crate) fn published_sockets(&self) -> Result<Vec<PublishedSocket>, Error> {
         self.edge.published_sockets()
     }
 }

@@ -93,6 +93,8 @@ impl Job {
     // These work in network namespaces.
     pub(in crate::daemon) const ADDRESS: Job = Job::new("address", "changes to this host's address go unnoticed");
     pub(in crate::daemon) const EDGE: Job = Job::new("edge", "egress and published ports are not updated");
+    pub(in crate::daemon) const DOCKER_USER: Job =
+        Job::new("docker-user", "containers off Docker's bridge may miss the rules in DOCKER-USER").on_demand();
     pub(in crate::daemon) const INTERFACES: Job = Job::new("interfaces", "some containers have no network");
     pub(in crate::daemon) const ROUTES: Job = Job::new("routes", "container routes are not updated").on_demand();
     pub(in crate::daemon) const DNS: Job = Job::new("dns", "some containers may have no DNS");

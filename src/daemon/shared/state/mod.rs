@@ -135,6 +135,8 @@ pub(in crate::daemon) struct DaemonState {
     pub(in crate::daemon) docker_balances_with_nftables: bool,
     /// The names of the containers that see IPv6 clients as the gateway of Docker's bridge, by one endpoint of each.
     pub(in crate::daemon) containers_with_hidden_clients: BTreeMap<Id, String>,
+    /// By endpoint: the addresses of its Docker container on other drivers' networks that are not internal.
+    pub(in crate::daemon) addresses_on_other_drivers: BTreeMap<Id, Vec<IpAddr>>,
     /// The address families in which other machines can call this host.
     pub(in crate::daemon) reachable_families: BTreeSet<IpFamily>,
     /// What differs in Docker from what should be, and does too little harm to be a problem.
@@ -186,6 +188,7 @@ impl DaemonState {
             engine_ports,
             docker_balances_with_nftables: false,
             containers_with_hidden_clients: BTreeMap::new(),
+            addresses_on_other_drivers: BTreeMap::new(),
             reachable_families: BTreeSet::new(),
             docker_notes: Vec::new(),
             log_level: options.log_level,
@@ -282,6 +285,11 @@ impl DaemonState {
     /// The endpoint with exactly this id, if this host has it.
     pub(in crate::daemon) fn endpoint_here(&self, id: &Id) -> Option<&EndpointRecord> {
         self.node.tables.get_endpoint(id).filter(|endpoint| endpoint.holder == EndpointLocation::Here)
+    }
+
+    /// Whether an id is that of a local endpoint of a Docker container.
+    pub(in crate::daemon) fn is_of_docker(&self, id: &Id) -> bool {
+        self.node.attachments.get(id).is_some_and(|attachment| attachment.engine)
     }
 
     /// The endpoint at a port, its interface, and the network's MTU.

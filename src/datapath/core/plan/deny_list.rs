@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 
+use super::forward_filter::ForwardFilter;
 use crate::core::family::IpFamily;
 use crate::core::policy::ANY_PUBLIC_ADDRESS;
 use crate::core::stand_in::stand_in_range;
@@ -42,6 +43,8 @@ pub struct EgressDenyList {
     pub host_ports: BTreeSet<(SocketAddr, u8)>,
     /// The addresses of containers, each with a resolver that the container's user has named.
     pub container_resolvers: BTreeSet<(IpAddr, SocketAddr)>,
+    /// What the host's firewall refuses to Docker's containers. No option or rule of vxmesh opens that.
+    pub forward: ForwardFilter,
 }
 
 impl EgressDenyList {
@@ -70,6 +73,12 @@ impl EgressDenyList {
             || self.host_ports.contains(&(to, protocol))
             || self.container_resolvers.contains(&(from, to));
         is_opened && self.is_host_service(to)
+    }
+
+    /// The text of the rule in DOCKER-USER that refuses a flow of the container with the address `from`. As on a
+    /// bridge, the chain does not apply to the host's own addresses.
+    pub fn refusing_docker_rule(&self, from: IpAddr, to: SocketAddr, protocol: u8) -> Option<&str> {
+        self.forward.refusing_rule(from, to, protocol).filter(|_| !self.own.contains(&to.ip()))
     }
 
     /// Whether a container may be allowed to reach an address in a moment.

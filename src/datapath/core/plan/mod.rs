@@ -14,6 +14,7 @@
 //! | `allowed` | addresses that containers may use besides their own |
 //! | `vip`, `backend`, `schedule` | virtual IPs, their backends, and the load balancer's lookup tables |
 //! | `egress`, `deny_list` | the configuration of egress and ingress; the egress deny list |
+//! | `forward_filter` | the host's rules in DOCKER-USER, for the egress of Docker's containers |
 //! | `policy`, `judge` | the rules of local endpoints, and their verdicts |
 
 mod allowed;
@@ -21,6 +22,7 @@ mod backend;
 mod deny_list;
 mod egress;
 mod endpoints;
+mod forward_filter;
 mod ingress_target;
 mod judge;
 mod other_family;
@@ -57,6 +59,9 @@ pub use self::backend::{BackendHealth, HostOutage, STALL_LIMIT, Scheduler, VipBa
 pub use self::deny_list::EgressDenyList;
 pub use self::egress::Egress;
 pub use self::endpoints::{ForwardingTables, PlannedEndpoint};
+pub use self::forward_filter::{
+    ForwardAction, ForwardCondition, ForwardFilter, ForwardMatch, ForwardRule, ForwardedContainer,
+};
 pub use self::ingress_target::IngressTarget;
 pub use self::other_family::{OtherFamilyLimits, hides_client};
 pub use self::policy::{EndpointTags, NetworkTags, PlannedPolicy};

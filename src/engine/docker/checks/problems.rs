@@ -212,10 +212,7 @@ impl DockerDriver {
         if published.is_empty() {
             return Ok(problems);
         }
-        match user_chain::tables() {
-            Ok(tables) => problems.extend(user_chain::problems(&tables, &published)),
-            Err(e) => problems.push(codes::docker_user_unchecked(e)),
-        }
+        problems.extend(user_chain::problems(&published));
         Ok(problems)
     }
 

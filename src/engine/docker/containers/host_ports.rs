@@ -2,6 +2,7 @@
 //! finds the containers from which those ports hide the addresses of IPv6 clients.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -65,9 +66,33 @@ async fn sync_ports(docker: &DockerDriver) -> Result<(), Error> {
     let control = docker.control.clone();
     blocking(move || control.open_engine_ports(EnginePorts(ports))).await?;
 
+    let (control, addresses) = (docker.control.clone(), addresses_on_other_drivers(docker, &running));
+    blocking(move || {
+        control.set_addresses_on_other_drivers(addresses);
+        Ok(())
+    })
+    .await?;
+
     let containers = containers_with_hidden_clients(docker, &running).await?;
     docker.control.set_containers_with_hidden_clients(containers);
     Ok(())
+}
+
+/// The addresses that containers have on other drivers' networks with a gateway, by each of their endpoints on ours.
+fn addresses_on_other_drivers(docker: &DockerDriver, running: &[Arc<ContainerInspect>]) -> BTreeMap<Id, Vec<IpAddr>> {
+    let mut by_endpoint = BTreeMap::new();
+    for container in running {
+        let joined = container.network_settings.networks.values();
+        let (ours, mut others): (Vec<_>, Vec<_>) = joined.partition(|it| docker.find_network(&it.network).is_some());
+        others.retain(|joined| docker.known().is_internal.get(&joined.network) != Some(&true));
+
+        let addresses = others.iter().flat_map(|joined| [&joined.ipv4, &joined.ipv6]);
+        let addresses: Vec<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
+        if !addresses.is_empty() {
+            by_endpoint.extend(ours.iter().map(|joined| (ids::endpoint(&joined.endpoint), addresses.clone())));
+        }
+    }
+    by_endpoint
 }
 
 /// The names of the plain containers on dual-stack networks that see IPv6 clients as the bridge's gateway, by their

@@ -34,6 +34,7 @@ use crate::client::{Client, path};
 pub use crate::engine::steps::InstallSteps;
 use crate::engine::steps::wait_for;
 use crate::host::config::{DEFAULT_DOCKER, docker_socket};
+use crate::host::net::{docker_user, iptables};
 use crate::host::os::socket_file;
 
 /// Swarm's own VXLAN and gossip ports.
@@ -75,7 +76,7 @@ pub fn install(
         context::install(&paths::proxy(host.daemon.socket(), &socket), steps)?;
     }
 
-    // Warn of firewall rules in the chain DOCKER-USER, which do not apply to the ports that vxmesh publishes.
+    // Warn of firewall rules in the chain DOCKER-USER, which do not apply to the ports of services.
     for note in user_chain::notes() {
         steps.note(&note);
     }
@@ -141,6 +142,7 @@ pub fn uninstall(host: &DockerInstallTarget<'_>, steps: &InstallSteps<'_>) -> an
     let dockerd = BlockingDockerApi::new(&socket)?;
     managed::uninstall(&dockerd, steps)?;
     context::uninstall(steps)?;
+    remove_firewall_copy(steps)?;
     for note in socket_mounters::notes(&dockerd, &paths::proxy(host.daemon.socket(), &socket))? {
         steps.note(&note);
     }
@@ -162,6 +164,18 @@ pub fn uninstall(host: &DockerInstallTarget<'_>, steps: &InstallSteps<'_>) -> an
     if socket_file::is_dead(&plugin) {
         let step = format!("no {}", plugin.display());
         steps.take(&step, false, || Ok(std::fs::remove_file(&plugin)?))?;
+    }
+    Ok(())
+}
+
+/// Removes the copy of DOCKER-USER, which a daemon leaves if it stops before the last port closes.
+fn remove_firewall_copy(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
+    for is_ipv6 in [false, true] {
+        // Who cannot list the rules has not written any.
+        if docker_user::read_table(is_ipv6).is_ok_and(|table| table.own_chains().next().is_some()) {
+            let step = format!("copy of DOCKER-USER removed from {}", iptables::program(is_ipv6));
+            steps.take(&step, false, || Ok(docker_user::update_copy(is_ipv6, Vec::new())?))?;
+        }
     }
     Ok(())
 }

@@ -46,8 +46,10 @@ pub(super) fn egress_obstacle(
 
     let deny_list = deny_list_of_host(state, interface);
     let to = SocketAddr::new(ip, port);
-    if deny_list.allow_from(source_for(interface, ip).unwrap_or(ip), to, protocol) {
-        return None;
+    let from = source_for(interface, ip).unwrap_or(ip);
+    if deny_list.allow_from(from, to, protocol) {
+        let rule = deny_list.refusing_docker_rule(from, to, protocol)?;
+        return Some(format!("this host's firewall has the rule `{rule}`"));
     }
 
     // A rule for `host:PORT` opens a port of the container's own host in spite of the deny list.

@@ -126,8 +126,14 @@ problems! {
         Host network_label_wrong[network](why) => "network {network} has an invalid label"
             Why "{why}";
         Host docker_user_missed[port](rule, command) => "port {port} is open despite the rule `{rule}`"
-            Because "the DOCKER-USER chain does not apply to ports that vxmesh opens"
+            Because "vxmesh applies DOCKER-USER only to containers' own ports, and only rules that can match in INPUT"
             Do "run `{command}`";
+        Host docker_user_egress_missed(rule) => "containers off Docker's bridge may reach what DOCKER-USER refuses"
+            Because "vxmesh cannot evaluate the rule `{rule}`"
+            When "if the rule is for incoming traffic"
+            Do "add its interface with `-i`"
+            When "otherwise"
+            Do "match only addresses, protocols and ports, or refuse the traffic by the containers' own rules";
         Host docker_user_unchecked(why) => "the DOCKER-USER chain cannot be read"
             So "vxmesh may open a port that the chain should block"
             Why "{why}"

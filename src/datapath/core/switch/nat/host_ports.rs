@@ -13,7 +13,11 @@ use crate::core::policy::EndpointPolicy;
 pub(super) fn may_leave(plan: &Plan, egress: &Egress, from: Option<ForwardTarget>, flow_key: &FlowKey) -> bool {
     let FlowKey { inside, outside, protocol, .. } = *flow_key;
     if egress.rules.allow_from(inside.ip(), outside, protocol) {
-        return true;
+        let sender = match from {
+            Some(ForwardTarget::Port(tap)) => egress.rules.forward.sender(tap, inside.ip()),
+            _ => inside.ip(),
+        };
+        return egress.rules.refusing_docker_rule(sender, outside, protocol).is_none();
     }
 
     let Some(ForwardTarget::Port(port)) = from else { return false };
