@@ -58,6 +58,8 @@ pub(super) struct DockerDriverState {
     pub(super) network_settings: BTreeMap<Id, NetworkSettings>,
     /// Whether each network of any driver is internal, as dockerd has last listed them.
     pub(super) is_internal: BTreeMap<DockerNetworkId, bool>,
+    /// The plain containers that have vxmesh as their gateway beside macvlan, as `driver::macvlan` stores them.
+    pub(super) macvlan_gateways: BTreeSet<String>,
     /// Endpoints between CreateEndpoint and Join.
     pub(super) created: BTreeMap<String, DriverEndpointInterface>,
     /// The addresses of endpoints between Leave and ReleaseAddress.
@@ -148,6 +150,7 @@ impl DockerDriver {
             known: Mutex::new(DockerDriverState {
                 networks,
                 network_settings: control.engine_network_settings()?,
+                macvlan_gateways: control.macvlan_gateways()?,
                 ..DockerDriverState::default()
             }),
             tracker: Mutex::new(ContainerTracker::new(control.stored_labels()?)),

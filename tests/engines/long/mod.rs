@@ -8,6 +8,7 @@ mod end_state;
 mod ipam;
 mod life;
 mod losses;
+mod macvlan;
 mod races;
 mod restarts;
 mod tools;

@@ -1,6 +1,7 @@
 //! The gateway endpoint: the one that the engine picks for a container's default route. The container's published ports
 //! go there too, because replies to external clients leave by that route.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,7 +11,9 @@ use vxmesh_controlplane::tables::{Id, LocalPorts, Protocol, Published};
 use crate::daemon::Control;
 use crate::host::error::Error;
 use crate::host::process::bindings;
+use crate::host::storage::store::ENGINE_STATE;
 
+const MACVLAN_GATEWAYS_KEY: &str = "macvlan_gateways";
 /// How long to retry a port that is in use: the edge process may not yet have closed it for its previous container.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -50,6 +53,18 @@ impl Control {
         })?;
         self.edge.reconcile();
         Ok(())
+    }
+
+    /// What [`Control::keep_macvlan_gateways`] has stored.
+    pub(crate) fn macvlan_gateways(&self) -> Result<BTreeSet<String>, Error> {
+        let mut rows = self.store.all::<BTreeSet<String>>(ENGINE_STATE)?.into_iter();
+        Ok(rows.find(|(key, _)| key == MACVLAN_GATEWAYS_KEY).map(|(_, texts)| texts).unwrap_or_default())
+    }
+
+    /// Stores which plain containers have vxmesh as their gateway. `latest` runs inside the transaction, so that an
+    /// earlier caller's set cannot replace a later one's.
+    pub(crate) fn keep_macvlan_gateways(&self, latest: &dyn Fn() -> BTreeSet<String>) -> Result<(), Error> {
+        self.store.commit(|changes| changes.put(ENGINE_STATE, MACVLAN_GATEWAYS_KEY, &latest()))
     }
 
     fn allocate_host_ports(&self, wanted: &[HostPortRequest]) -> Result<Vec<Published>, Error> {

@@ -18,6 +18,7 @@ use crate::engine::docker::api::DockerApiError;
 use crate::engine::docker::containers::inspect::ContainerInspect;
 use crate::engine::docker::containers::tracker::{NetworkMix, TrackerInput};
 use crate::engine::docker::context::context_socket;
+use crate::engine::docker::driver::macvlan::MacvlanCheck;
 use crate::engine::docker::driver::sockets;
 use crate::engine::docker::ids::SWARM_DRIVER;
 use crate::engine::docker::state::DockerDriver;
@@ -73,6 +74,7 @@ struct DockerCheck {
     undescribed: ProblemConfirmation,
     labels: LabelComparison,
     end_state: EndStateCheck,
+    macvlan: MacvlanCheck,
 }
 
 /// Polls until the runtime shuts down.
@@ -126,6 +128,7 @@ impl DockerCheck {
         let has_lost_endpoints = !problems.is_empty();
 
         problems.extend(self.undescribed.confirm(docker.undescribed_containers()));
+        problems.extend(self.macvlan.problems(docker, running).await);
         problems.extend(self.labels.compare(&docker.control, &docker.reported_containers(running).await));
 
         if has_lost_endpoints || self.undescribed.has_unconfirmed() || self.labels.has_unconfirmed() {

@@ -27,6 +27,9 @@ pub(crate) struct JoinFacts {
     /// Its cgroup has shown which container joins, and that one has no settings. That needs at least Docker 28 and a
     /// daemon that sees the host's processes: see [`super::plain_containers`].
     pub(crate) is_identified_as_plain: bool,
+    /// The container is also on a macvlan or ipvlan network, beside which Docker adds no bridge, and a bridge in this
+    /// network's place would be its gateway: see [`super::macvlan`].
+    pub(crate) outranks_macvlan: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +41,7 @@ pub(crate) enum BridgeDecision {
     WithheldForSettings,
     /// The container cannot be told from a neighbour with settings.
     WithheldInDoubt,
-    /// No container of this network can have the bridge on this host.
+    /// No container of this network can have the bridge on this host, or Docker would not add it to this one.
     Unavailable,
 }
 
@@ -48,7 +51,7 @@ impl JoinFacts {
         if self.container_has_settings || self.network_has_rules || self.some_rule_selects_by_label {
             return BridgeDecision::WithheldForSettings;
         }
-        if self.is_swarm_network || self.host_lacks_docker0 || self.overlaps_bridge {
+        if self.is_swarm_network || self.host_lacks_docker0 || self.overlaps_bridge || self.outranks_macvlan {
             return BridgeDecision::Unavailable;
         }
 
@@ -125,6 +128,7 @@ mod tests {
                 Unavailable,
                 runs,
             ),
+            ("it is also on a macvlan network", JoinFacts { outranks_macvlan: true, ..alone }, Unavailable, runs),
             ("the host has no docker0", JoinFacts { host_lacks_docker0: true, ..alone }, Unavailable, runs),
             ("the network is Swarm's", JoinFacts { is_swarm_network: true, ..unidentified }, Unavailable, waits),
         ] {

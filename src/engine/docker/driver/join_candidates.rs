@@ -23,7 +23,7 @@ const PARKED_RULES_JOB: Job =
     Job::of_docker("docker-labels", Duration::from_secs(2), "containers may start without their rules after a reboot")
         .may_hang("it waits for nothing");
 /// How long Join waits for a list.
-const JOIN_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const JOIN_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tells the tracker which stopped containers have rules, until the runtime shuts down. It stores their networks,
 /// because a dockerd that restarts starts them before it can be asked.

@@ -8,15 +8,17 @@
 //! | `messages`, `replies` | the bodies of the calls; the form of replies, and those that never change |
 //! | `pending_pools` | the subnets that the IPAM driver has promised |
 //! | `bridge` | decides who gets Docker's bridge |
+//! | `macvlan` | makes vxmesh the gateway beside macvlan and ipvlan, where a bridge would have been |
 //! | `join_candidates` | foresees whether a container with rules may be the one that joins |
 //! | `plain_containers` | recognizes containers without rules at Join, so that they keep Docker's bridge |
 //!
 //! dockerd holds locks during many of these calls, and answers no inspection of the container meanwhile. A handler
-//! therefore asks dockerd only for lists, which need none of these locks.
+//! therefore asks dockerd only for lists and networks, which need none of these locks.
 
 pub(super) mod bridge;
 pub(super) mod ipam;
 pub(super) mod join_candidates;
+pub(super) mod macvlan;
 pub(super) mod messages;
 pub(super) mod pending_pools;
 mod plain_containers;

@@ -236,7 +236,9 @@ impl DockerDriver {
         let interface = self.take_created_interface(&endpoint.id)?;
         let sandbox = self.sandbox(&endpoint.sandbox_key);
 
-        let facts = self.join_facts(scope, &endpoint.network, &network, &interface, &sandbox)?;
+        let mut facts = self.join_facts(scope, &endpoint.network, &network, &interface, &sandbox)?;
+        facts.outranks_macvlan =
+            facts.decide_bridge().is_given() && !network.internal && self.outranks_macvlan(endpoint, &sandbox);
         let bridge = facts.decide_bridge();
         if bridge == BridgeDecision::WithheldForSettings {
             self.refuse_if_taken_for_plain(&sandbox, &network)?;

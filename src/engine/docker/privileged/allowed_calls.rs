@@ -32,9 +32,10 @@ impl AllowedDockerCall<'_> {
         let route = if is_api_version(segments[0]) { &segments[1..] } else { &segments[..] };
         match (method, route) {
             ("GET", ["_ping" | "version" | "info" | "events" | "networks" | "nodes" | "services" | "tasks"])
-            | ("GET", ["containers", "json"] | ["nodes", _] | ["containers" | "images" | "plugins", _, "json"]) => {
-                Some(AllowedDockerCall::Read)
-            }
+            | (
+                "GET",
+                ["containers", "json"] | ["nodes" | "networks", _] | ["containers" | "images" | "plugins", _, "json"],
+            ) => Some(AllowedDockerCall::Read),
             ("GET", ["swarm"]) => Some(AllowedDockerCall::SwarmId),
             ("POST", ["networks", "create"]) => own_network(body, driver).map(AllowedDockerCall::CreateNetwork),
             ("DELETE", ["networks", id]) => Some(AllowedDockerCall::RemoveNetwork(id)),

@@ -146,6 +146,10 @@ problems! {
         Host container_unplugged[container](network) after 20 s =>
             "container {container} is running, but dockerd disconnected it from network {network}"
             Do "run `docker rm --force {container}` and recreate it";
+        Host gateway_lost_to_macvlan[container](network) =>
+            "container {container} has its default route on network {network}, which publishes no ports"
+            Because "Docker lets vxmesh become a container's gateway only when it starts"
+            Do "run `docker restart {container}`";
         Host container_undescribed[container](why) => "container {container} is missing its names, labels and rules"
             Why "{why}";
         Host container_unreadable[container](why) unless docker_away => "container {container} cannot be inspected"
