@@ -26,6 +26,7 @@
 //! | [`firewalls`] | names beside Docker's resolver, with iptables and with nftables |
 //! | [`podman`] | Podman 4, by the CNI plug-in |
 //! | [`policy`] | rules, rates and labels that are given through Docker and Podman |
+//! | [`rules_hold`] | the table of where a rule comes from, which bridges its container has, and what follows |
 //! | [`policy_names`] | rules about names beside Docker's resolver |
 //! | [`rival_names`] | a name that is both on a bridge of Docker and on a vxmesh network |
 //! | [`ports`] | published ports and names beside an engine's other networks; Swarm's services |
@@ -69,6 +70,7 @@ mod readers;
 mod recreated;
 mod replies;
 mod rival_names;
+mod rules_hold;
 mod run_inside;
 mod same_as_bridge;
 mod seeds;

@@ -3,6 +3,7 @@
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng;
 use serde_json::{Value, json};
+use support::engines::serve::Protocol;
 
 use crate::seeds::{below, pick};
 
@@ -35,21 +36,6 @@ pub(super) enum Networks {
     Own,
     Shared,
     Both,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Protocol {
-    Tcp,
-    Udp,
-}
-
-impl Protocol {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
-        }
-    }
 }
 
 /// An entry of a service's `links`.

@@ -22,13 +22,11 @@ use support::holds_within;
 use support::zone_server::ZoneServer;
 
 use self::layout::{Layout, SERVER_PORT, SHARED_NETWORK, Service, VXMESH_SERVICE};
-use self::probes::{Findings, HOST_PROGRAM_PORT, Question, container_name, host_namespace};
+use self::probes::{Findings, HOST_PROGRAM_PORT, Question, container_name};
 use crate::policy_names::within;
 
 /// Long enough for dockerd to start all containers on a busy machine.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// From this version on, vxmesh can tell which container joins a network.
-const FIRST_DOCKER_THAT_NAMES_CONTAINERS: u32 = 28;
 
 /// With four containers, this seed has a name that a project's bridge and the shared network both have, a plain
 /// neighbour that is only on the shared network, ports for TCP and UDP, and the label `vxmesh.service`.
@@ -50,7 +48,7 @@ impl ProjectsLab {
         host.compile_server();
         host.run(&format!("setsid /run/serve {HOST_PROGRAM_PORT} >/dev/null 2>&1 &"));
         host.run("echo 'nameserver 127.0.0.1' >/etc/resolv.conf");
-        let _upstream = within(host_namespace(&host), ZoneServer::start);
+        let _upstream = within(host.namespace(), ZoneServer::start);
         ProjectsLab { underlay, host, layout, _upstream }
     }
 
@@ -73,10 +71,6 @@ impl ProjectsLab {
 
     fn container_names(&self, services: &[&Service]) -> String {
         Vec::from_iter(services.iter().map(|service| container_name(&self.host, service))).join(" ")
-    }
-
-    fn docker_major_version(&self) -> u32 {
-        self.host.api("/version")["Version"].as_str().unwrap().split('.').next().unwrap().parse().unwrap()
     }
 
     /// Probes until the findings have settled, or the time is over. Compose is slow, so it is asked only then, and only
@@ -149,7 +143,7 @@ fn run_seed(docker: Docker, seed: u64) {
     let labelled = layout.labelled();
     let others = Vec::from_iter(layout.services.iter().filter(|service| service.hostname() != labelled.hostname()));
     expected.retain(|(container, _), _| *container != labelled.hostname());
-    if lab.docker_major_version() < FIRST_DOCKER_THAT_NAMES_CONTAINERS {
+    if !host.identifies_joining_containers() {
         // There, the label takes Docker's bridge from its container's neighbours too.
         for neighbour in others.iter().filter(|service| service.has_shared_gateway()) {
             expected.retain(|(container, question), _| {

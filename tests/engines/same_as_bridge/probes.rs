@@ -3,16 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use hickory_proto::op::Message;
 use serde_json::Value;
 use support::dns;
-use support::engines::{COMPOSE_1, Host, Underlay};
+use support::engines::serve::{self, Protocol, Reply};
+use support::engines::{Host, Underlay};
 
-use super::layout::{LINK_ALIAS, Layout, Protocol, SERVER_PORT, SERVICE_NAMES, SHARED_NETWORK, Service};
+use super::layout::{LINK_ALIAS, Layout, SERVER_PORT, SERVICE_NAMES, SHARED_NETWORK, Service};
 use crate::policy_names::within;
 
 /// The port of the program on the host.
@@ -65,12 +66,7 @@ pub(super) fn probe(underlay: &Underlay, host: &Host, layout: &Layout, services:
 }
 
 pub(super) fn container_name(host: &Host, service: &Service) -> String {
-    let separator = if host.compose() == COMPOSE_1 { "_" } else { "-" };
-    [service.project, service.name, "1"].join(separator)
-}
-
-pub(super) fn host_namespace(host: &Host) -> File {
-    File::open(host.file("/proc/1/ns/net")).unwrap()
+    host.compose_container(service.project, service.name)
 }
 
 fn namespace_of(host: &Host, container: &Value) -> Option<File> {
@@ -106,7 +102,7 @@ fn probe_published_ports(
         answers.push((Question::PortFromOutside(protocol.name()), outside));
 
         // This client appears as a gateway, whose address depends on the network.
-        let local = within(host_namespace(host), || ask(protocol, (Ipv4Addr::LOCALHOST, service.host_port).into()));
+        let local = within(host.namespace(), || ask(protocol, (Ipv4Addr::LOCALHOST, service.host_port).into()));
         let local = local.map(|reply| reply.server).map_err(|e| e.to_string());
         answers.push((Question::PortFromLoopback(protocol.name()), local));
     }
@@ -115,7 +111,7 @@ fn probe_published_ports(
 
 /// The sorted hostnames of the servers at a name's addresses. Empty for an unknown name.
 fn servers_of(name: &str) -> io::Result<String> {
-    let response = exchange_datagrams(dns::RESOLVER.into(), &dns::query(name))?;
+    let response = serve::exchange_datagrams(dns::RESOLVER.into(), &dns::query(name), PROBE_TIMEOUT)?;
     let mut servers = Vec::new();
     for record in Message::from_vec(&response).unwrap().answers {
         if let Some(address) = record.data.ip_addr() {
@@ -126,37 +122,6 @@ fn servers_of(name: &str) -> io::Result<String> {
     Ok(servers.join(" "))
 }
 
-/// What `serve` answers.
-struct Reply {
-    server: String,
-    client: String,
-}
-
 fn ask(protocol: Protocol, server: SocketAddr) -> io::Result<Reply> {
-    let mut bytes = Vec::new();
-    match protocol {
-        Protocol::Udp => bytes = exchange_datagrams(server, b"?")?,
-        Protocol::Tcp => {
-            let mut stream = TcpStream::connect_timeout(&server, PROBE_TIMEOUT)?;
-            stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
-            stream.write_all(b"?")?;
-            stream.read_to_end(&mut bytes)?;
-        }
-    }
-
-    let text = String::from_utf8_lossy(&bytes);
-    let words = text.lines().last().and_then(|line| line.split_once(' '));
-    let (server, client) = words.ok_or(io::ErrorKind::UnexpectedEof)?;
-    Ok(Reply { server: server.to_owned(), client: client.to_owned() })
-}
-
-fn exchange_datagrams(server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
-    socket.connect(server)?;
-    socket.send(request)?;
-
-    let mut response = [0; 512];
-    let len = socket.recv(&mut response)?;
-    Ok(response[..len].to_vec())
+    serve::ask(protocol, server, PROBE_TIMEOUT)
 }

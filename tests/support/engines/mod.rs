@@ -6,6 +6,7 @@
 //! The first process reads from a pipe of the test, and a killed test closes the pipe.
 
 mod docker;
+pub mod serve;
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -274,6 +275,19 @@ impl Host {
         if self.current_docker().is_some() && has_compose().is_ok() { COMPOSE } else { COMPOSE_1 }
     }
 
+    /// The name that this host's Compose gives to the first container of a service.
+    pub fn compose_container(&self, project: &str, service: &str) -> String {
+        let separator = if self.compose() == COMPOSE_1 { "_" } else { "-" };
+        [project, service, "1"].join(separator)
+    }
+
+    /// Whether vxmesh can tell which container joins a network, as it can from Docker 28 on.
+    pub fn identifies_joining_containers(&self) -> bool {
+        let version = self.api("/version");
+        let major: u32 = version["Version"].as_str().unwrap().split('.').next().unwrap().parse().unwrap();
+        major >= 28
+    }
+
     /// Starts dockerd, and waits until it answers.
     pub fn start_docker(&self) {
         let dockerd = match self.current_docker() {
@@ -336,6 +350,11 @@ impl Host {
     /// Returns the path by which this process can open a file of the host.
     pub fn file(&self, path: &str) -> PathBuf {
         format!("/proc/{}/root{path}", self.holder.id()).into()
+    }
+
+    /// The network namespace, for a thread of the test.
+    pub fn namespace(&self) -> File {
+        File::open(self.file("/proc/1/ns/net")).unwrap()
     }
 
     /// The problems in `status`, if the daemon answers.
