@@ -111,10 +111,8 @@ impl DaemonShared {
 
         // Store and send the underlay's profile with a new description of this node. Without it, neighbours would seal
         // their frames for a moment, and a container that is attached meanwhile would keep the lower MTU.
-        if state.node.machine.has_changed(&EntryKey::Node(state.node.machine.me()))
-            && let Some(profile) = self.due_underlay_profile(state)
-        {
-            state.node.machine.set_underlay_profile(self.now(), &profile);
+        if state.node.machine.has_changed(&EntryKey::Node(state.node.machine.me())) {
+            self.announce_link(state);
         }
 
         let changes = state.node.update_tables(self.now());

@@ -17,7 +17,11 @@ impl ClusterState {
     }
 
     pub(super) fn may_describe_itself(&self) -> bool {
-        self.local.takes_part && !self.local.store_failed && self.removed_by().is_none()
+        self.local.takes_part && self.may_write()
+    }
+
+    pub(super) fn may_write(&self) -> bool {
+        !self.local.store_failed && self.removed_by().is_none()
     }
 
     /// Tells the others of this node's profile, if that is new and may be written now.

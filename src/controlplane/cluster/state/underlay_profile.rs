@@ -40,8 +40,13 @@ impl ClusterState {
     }
 
     /// Whether [`ClusterState::set_underlay_profile`] would write.
+    ///
+    /// The profile belongs with the node's entry, and a restarted host writes that before clone detection lets it take
+    /// part. Neither entry leaves the host until then.
     pub fn is_underlay_profile_due(&self, profile: &UnderlayProfile) -> bool {
-        self.underlay_profile_of(&self.me()) != *profile && self.may_describe_itself()
+        let is_described = self.replica().node(&self.me()).is_some_and(|node| node.start == self.local.own.start);
+        let may_write = (self.local.takes_part || is_described) && self.may_write();
+        may_write && self.underlay_profile_of(&self.me()) != *profile
     }
 
     /// Tells the others of this node's profile, if that is new and may be written now.

@@ -1,7 +1,7 @@
 //! Copied data directories: hosts that start as the same node.
 
 use super::*;
-use crate::cluster::extensions::NodeProfile;
+use crate::cluster::extensions::{NodeProfile, UnderlayProfile};
 
 const SAME: IdentityOrigin = IdentityOrigin::Disk { same_machine: true };
 const OTHER: IdentityOrigin = IdentityOrigin::Disk { same_machine: false };
@@ -74,6 +74,23 @@ fn a_restart_goes_on_at_once() {
     mesh.run(3000);
     assert!(mesh.renamed.is_empty() && mesh.copied.is_empty());
     assert_eq!(mesh.hosts[1].up().len(), 2);
+}
+
+#[test]
+fn the_underlay_profile_can_be_written_as_soon_as_the_nodes_entry_is() {
+    let profile = UnderlayProfile { link: "192.0.2.1/24".parse().ok(), ..UnderlayProfile::default() };
+    // At another address, the entry may be a running original's, and waits for clone detection.
+    for (host, is_written) in [(1, true), (3, false)] {
+        let mut mesh = Mesh::new(3);
+        mesh.copy(1, host, SAME);
+        let (now, started) = (mesh.now, &mut mesh.hosts[host]);
+
+        started.set_underlay_profile(now, &profile);
+
+        assert!(!started.takes_part());
+        assert_eq!(started.replica().node(&id(1)).unwrap().start == started.own().start, is_written);
+        assert_eq!(started.underlay_profile_of(&id(1)) == profile, is_written);
+    }
 }
 
 #[test]
