@@ -50,10 +50,7 @@ enum Grace {
 
 /// Runs the cells that `patterns` match, and fails with the list of all that are wrong.
 fn run_table(docker: Docker, patterns: &str) {
-    let cells = Cell::matching(patterns);
-    assert!(!cells.is_empty(), "no cell matches {patterns:?}");
-
-    let mut remaining = cells.into_iter().peekable();
+    let mut remaining = Cell::matching(patterns).into_iter().peekable();
     let mut outcomes = Vec::new();
     while remaining.peek().is_some() {
         let mut lab = OutsidersLab::start(docker);
@@ -62,6 +59,7 @@ fn run_table(docker: Docker, patterns: &str) {
         outcomes.extend(run_cells(&mut lab, possible.take(CELLS_PER_HOST).collect()));
     }
 
+    assert!(!outcomes.is_empty(), "no possible cell matches {patterns:?}");
     let failures = outcomes.iter().filter_map(|(cell, outcome)| Some(format!("{cell}: {}", outcome.as_ref().err()?)));
     let failures = Vec::from_iter(failures);
     assert!(failures.is_empty(), "{} of {} cells fail:\n{}", failures.len(), outcomes.len(), failures.join("\n"));
