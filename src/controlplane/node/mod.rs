@@ -23,6 +23,7 @@
 //! | `rule_notes`, `rule_families` | what a command has closed and opened, in words; what a `deny` of a subnet misses |
 //! | `container_identity` | which endpoints and records are one container's |
 //! | `container_rules` | publishes each endpoint with its container's own rules |
+//! | `first_rules` | lets other hosts wait for the rules of a new backend |
 //! | `parked_rules`, `parked_table` | the rules of an engine's stopped containers |
 //! | `orphans` | endpoints that a restore has left without their interfaces |
 //! | `default_route` | which of a container's networks has the default route |
@@ -42,6 +43,7 @@ mod edits;
 mod endpoint_owners;
 mod endpoint_references;
 mod endpoints;
+mod first_rules;
 mod given_settings;
 pub mod health;
 mod labelled_backends;
@@ -131,7 +133,7 @@ pub struct NodeState {
     pair_tags: BTreeMap<NodeId, MemberTag>,
     /// How each member's endpoints are in the tables. `None` if they may differ.
     shown: BTreeMap<NodeId, Option<NodePresence>>,
-    /// Networks, services and ranges of this node that have changed, and may need further writes.
+    /// Networks, services, and ranges and endpoints of this node, that have changed, and may need further writes.
     unsettled: BTreeSet<EntryKey>,
     rules: RuleFollower,
     /// The running command has asked its peers for VNIs or subnets in vain.

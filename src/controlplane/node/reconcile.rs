@@ -43,7 +43,7 @@ impl NodeState {
         DirtyRecords { entries, ..std::mem::take(&mut self.changes) }
     }
 
-    /// Writes what this node has to after concurrent updates, or a change of a service. That is nearly always nothing.
+    /// Writes what this node has to after concurrent updates, a change of a service, or a new backend.
     fn settle(&mut self, now: Now) {
         self.spread_own_rules(now);
         self.rules.sweep(&mut self.machine, &self.tables, now, &self.departed, |id| {
@@ -60,6 +60,7 @@ impl NodeState {
                     edits::delete_void::<ServiceEdit>(machine, now, id, key);
                     self.update_labelled_backends(now, id);
                 }
+                EntryKey::Endpoint(_, network, id) => self.mark_first_rules(now, network, id),
                 // A range may arrive before the subnet that it belongs to.
                 EntryKey::OwnedRanges(_, IpamResource::Pool(id, _)) => {
                     network_edits::settle_ranges(machine, now, id, false)
@@ -106,6 +107,7 @@ impl NodeState {
             self.apply_peer_states(now);
         }
         self.stale |= self.rules.apply(&self.machine, &mut self.tables, changed);
+        self.apply_first_rules(changed);
         self.apply_parked(changed);
         if changed.iter().any(may_change_drains) {
             self.apply_drains();
@@ -117,6 +119,12 @@ impl NodeState {
         let is_own_range =
             matches!(key, EntryKey::OwnedRanges(node, IpamResource::Pool(_, 1..)) if node == self.machine.me());
         if is_own_range || matches!(key, EntryKey::Network(_) | EntryKey::Service(_)) {
+            self.unsettled.insert(key);
+        }
+        if let EntryKey::Endpoint(node, network, id) = key
+            && node == self.machine.me()
+            && self.is_first_rules_mark_due(network, id)
+        {
             self.unsettled.insert(key);
         }
 
@@ -294,7 +302,8 @@ impl NodeState {
         let has_new_record = self.tables.put_endpoint(endpoint);
         let labels = EndpointLabels::read(&self.machine, owner.node, owner.network, id);
         let has_new_labels = self.tables.put_labels(id, labels);
-        has_new_record || has_new_labels
+        let has_new_wait = self.tables.set_lacks_first_rules(id, self.lacks_first_rules(owner, id));
+        has_new_record || has_new_labels || has_new_wait
     }
 
     /// Takes an endpoint out of the data plane. One of another member keeps its names and ports.

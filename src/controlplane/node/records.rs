@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::limits::bandwidth::{Bandwidth, BitRate};
-use vxmesh_datapath::core::policy::{Labels, Subject};
+use vxmesh_datapath::core::policy::Subject;
 
 use super::network_edits::{AddedSubnet, LabelEdit};
 use super::rule_entries::{EndpointLabels, HAS_RULES_OPTION, RulesKey};
@@ -177,7 +177,7 @@ pub(super) fn write_endpoint_extensions(
     machine.write_addition(now, place, endpoint.and_then(|endpoint| OverflowPorts::of(&endpoint.published)));
 
     if endpoint.is_none() {
-        EndpointLabels::write(machine, now, network, id, Labels::new());
+        EndpointLabels::delete(machine, now, network, id);
         machine.write_addition(now, place, None::<EndpointRate>);
         RulesKey::of(&Subject::Endpoint(id)).delete(machine, now);
     }

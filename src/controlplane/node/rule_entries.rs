@@ -15,7 +15,7 @@ use vxmesh_datapath::core::collections::work;
 use vxmesh_datapath::core::policy::{Labels, Rule, Subject, check_labels};
 
 use super::edits::ids_like;
-use crate::cluster::entry::{EntryBody, EntryKey, ExtensionKey, NodeId, Realm};
+use crate::cluster::entry::{EntryBody, EntryKey, EntryVersion, ExtensionKey, NodeId, Realm};
 use crate::cluster::extensions::{self, ExtensionContent};
 use crate::cluster::state::ClusterState;
 use crate::compact::CollectBTree;
@@ -59,9 +59,19 @@ impl ExtensionContent for RuleEdit {
 }
 
 /// The extension has the endpoint's owner and id.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EndpointLabels {
     labels: Labels,
+    /// It shares the labels' entry, so that a host which has it can also tell the rules that select by label.
+    first_rules: Option<FirstRules>,
+}
+
+/// The own rules that an endpoint had when it could first get clients from other hosts. See `first_rules`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum FirstRules {
+    Absent,
+    /// They begin on this version of the first page, or a later one.
+    Page(EntryVersion),
 }
 
 impl ExtensionContent for EndpointLabels {
@@ -70,12 +80,41 @@ impl ExtensionContent for EndpointLabels {
 
 impl EndpointLabels {
     pub(super) fn read(machine: &ClusterState, node: NodeId, network: Id, id: Id) -> Labels {
-        let found = machine.addition::<EndpointLabels>(Some(node), Realm::Network(network), id);
-        found.map(|found| found.labels).filter(|labels| check_labels(labels).is_ok()).unwrap_or_default()
+        let labels = EndpointLabels::stored(machine, node, network, id).labels;
+        if check_labels(&labels).is_ok() { labels } else { Labels::new() }
+    }
+
+    pub(super) fn first_rules(machine: &ClusterState, node: NodeId, network: Id, id: Id) -> Option<FirstRules> {
+        EndpointLabels::stored(machine, node, network, id).first_rules
     }
 
     pub(super) fn write(machine: &mut ClusterState, now: Now, network: Id, id: Id, labels: Labels) {
-        let content = Some(EndpointLabels { labels }).filter(|content| !content.labels.is_empty());
+        let stored = EndpointLabels::stored(machine, machine.me(), network, id);
+        EndpointLabels { labels, ..stored }.store(machine, now, network, id);
+    }
+
+    pub(super) fn write_first_rules(
+        machine: &mut ClusterState,
+        now: Now,
+        network: Id,
+        id: Id,
+        first_rules: Option<FirstRules>,
+    ) {
+        let stored = EndpointLabels::stored(machine, machine.me(), network, id);
+        EndpointLabels { first_rules, ..stored }.store(machine, now, network, id);
+    }
+
+    pub(super) fn delete(machine: &mut ClusterState, now: Now, network: Id, id: Id) {
+        EndpointLabels::default().store(machine, now, network, id);
+    }
+
+    fn stored(machine: &ClusterState, node: NodeId, network: Id, id: Id) -> EndpointLabels {
+        machine.addition(Some(node), Realm::Network(network), id).unwrap_or_default()
+    }
+
+    /// An empty content needs no entry.
+    fn store(self, machine: &mut ClusterState, now: Now, network: Id, id: Id) {
+        let content = Some(self).filter(|content| *content != EndpointLabels::default());
         machine.write_addition(now, (Some(machine.me()), Realm::Network(network), id), content);
     }
 }
@@ -153,6 +192,17 @@ impl RulesKey {
     fn read_page(self, machine: &ClusterState, number: usize) -> Option<RulePage> {
         let page: RulePage = extensions::read(machine.replica().content::<Vec<u8>>(&self.page(number))?)?;
         if self.is_for(&page.subject) { Some(page) } else { None }
+    }
+
+    /// The subject, once its first page has arrived.
+    pub(super) fn subject(self, machine: &ClusterState) -> Option<Subject> {
+        self.read_page(machine, 0).map(|page| page.subject)
+    }
+
+    /// `None` if the first page is unknown or deleted.
+    pub(super) fn first_page_version(self, machine: &ClusterState) -> Option<EntryVersion> {
+        let page = machine.replica().entry(&self.page(0))?;
+        page.body.is_some().then_some(page.version)
     }
 
     /// Subjects appear in messages, so a member's entry must not smuggle any text in.
@@ -416,7 +466,10 @@ mod tests {
         assert_eq!(extensions::body(&page), EntryBody::Extension(vec![3, 1, b'a', 1, b'b', 0, 1, 1, 1, b'x']));
         let edit = RuleEdit { subject, holder: None, remove: Vec::new(), add: rules };
         assert_eq!(extensions::body(&edit), EntryBody::Extension(vec![3, 1, b'a', 1, b'b', 0, 0, 1, 1, b'x']));
-        let labels = EndpointLabels { labels: [("a".into(), "b".into())].into() };
-        assert_eq!(extensions::body(&labels), EntryBody::Extension(vec![1, 1, b'a', 1, b'b']));
+        let labels = EndpointLabels { labels: [("a".into(), "b".into())].into(), first_rules: None };
+        let of_0_10 = [1, 1, b'a', 1, b'b'];
+        assert_eq!(extensions::read(&of_0_10).as_ref(), Some(&labels));
+        let labels = EndpointLabels { first_rules: Some(FirstRules::Page(EntryVersion(7))), ..labels };
+        assert_eq!(extensions::body(&labels), EntryBody::Extension([&of_0_10[..], &[1, 1, 7]].concat()));
     }
 }

@@ -100,6 +100,12 @@ impl NodeState {
         if let Subject::Network(id) = subject {
             records::mark_rules(&mut self.machine, now, *id);
         }
+        // The page that a local endpoint names as its first rules may be gone now.
+        if let Subject::Endpoint(id) = subject
+            && let Some(endpoint) = self.tables.get_endpoint(id).filter(|_| self.attachments.contains_key(id))
+        {
+            self.unsettled.insert(EntryKey::Endpoint(self.machine.me(), endpoint.network, *id));
+        }
         Ok(())
     }
 

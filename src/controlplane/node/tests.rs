@@ -4,6 +4,7 @@ mod additions;
 mod block_mtu;
 mod container_model;
 mod endpoint_owners;
+mod first_rules;
 mod labelled_backends;
 mod manifest;
 mod parked_rules;

@@ -107,6 +107,7 @@ impl Tables {
             tables.ports.remove(endpoint);
             tables.vms.remove(endpoint);
             tables.policy.labels.remove(endpoint);
+            tables.policy.without_first_rules.remove(endpoint);
             tables.endpoints.remove(endpoint)
         })
     }

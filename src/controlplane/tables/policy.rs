@@ -75,6 +75,19 @@ impl Tables {
         true
     }
 
+    /// Records whether another host's endpoint may have come with rules that this host lacks. Returns whether that has
+    /// changed.
+    pub(crate) fn set_lacks_first_rules(&mut self, id: Id, lacks: bool) -> bool {
+        let endpoints = &mut self.policy.without_first_rules;
+        let has_changed = if lacks { endpoints.insert(id) } else { endpoints.remove(&id) };
+        self.policy.has_changed |= has_changed;
+        has_changed
+    }
+
+    pub(crate) fn lacks_any_first_rules(&self) -> bool {
+        !self.policy.without_first_rules.is_empty()
+    }
+
     /// Keeps the rules that an endpoint gets from now on out of the plan, until [`Tables::end_deferral`]. Does nothing
     /// if it has rules already, since these must never stop applying.
     pub fn defer_first_rules(&mut self, id: Id) {

@@ -21,6 +21,8 @@ pub(super) struct PolicyState {
     pub(super) has_changed: bool,
     /// Only endpoints that have labels.
     pub(super) labels: EndpointLabels,
+    /// Other hosts' endpoints of which this host cannot tell yet which own rules and labels they have come with.
+    pub(super) without_first_rules: BTreeSet<Id>,
     /// The local endpoints that have a TAP and rules.
     pub(super) compiled: BTreeMap<Id, Arc<EndpointPolicy>>,
     /// Local endpoints whose rules may differ from `compiled`.

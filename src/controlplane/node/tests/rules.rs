@@ -21,7 +21,7 @@ use crate::tables::ServiceCreate;
 const SHOP: Id = Id([200; 32]);
 
 /// Gives the other host those entries of `from` that `is_sent` chooses.
-fn send(hosts: &mut [NodeState; 2], from: usize, is_sent: impl Fn(&SignedEntry) -> bool) {
+pub(super) fn send(hosts: &mut [NodeState; 2], from: usize, is_sent: impl Fn(&SignedEntry) -> bool) {
     let entries = hosts[from].machine.replica().entries().filter(|entry| is_sent(entry)).cloned().collect();
     let sender = hosts[from].machine.me();
     hosts[1 - from].machine.merge_entries(NOW, sender, RpcResponse::Entries(entries)).unwrap();

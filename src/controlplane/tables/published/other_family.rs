@@ -29,7 +29,8 @@ impl Tables {
     /// clients at present, since they may still have connections.
     pub fn other_family_limits(&self) -> OtherFamilyLimits {
         let mut limits = OtherFamilyLimits::default();
-        let awaits_any_rules = self.policy.sets.values().any(|set| set.is_pending());
+        let awaits_any_rules =
+            !self.policy.without_first_rules.is_empty() || self.policy.sets.values().any(|set| set.is_pending());
         for owner in self.publishers() {
             let Some(network) = self.ingress_network_of(owner) else { continue };
             if awaits_any_rules {
@@ -57,19 +58,24 @@ impl Tables {
     /// Gives the next plan the limits that its backends need. The edge's supervisor closes the sockets only a moment
     /// later, and until then a new backend would get the clients whom its rules refuse.
     pub(super) fn refresh_other_family_limits(&mut self) {
-        // Without any rules, limits can only go, and that is not urgent.
-        let Some(egress) = self.egress.as_deref().filter(|_| !self.policy.sets.is_empty()) else { return };
+        let Some(egress) = self.egress.as_deref() else { return };
+        let may_have_limits = !self.policy.sets.is_empty() || !self.policy.without_first_rules.is_empty();
+        if !may_have_limits && *egress.other_family == OtherFamilyLimits::default() {
+            return;
+        }
+
         let limits = self.other_family_limits();
         if *egress.other_family != limits {
             self.set_exit(Some(Arc::new(Egress { other_family: Arc::new(limits), ..egress.clone() })));
         }
     }
 
-    /// The addresses of an owner's containers that have rules which this host has not received.
+    /// The addresses of an owner's containers that have, or may have, rules which this host has not received.
     fn addresses_awaiting_rules(&self, owner: PortPublisher<'_>, network: &NetworkRecord) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
         for container in self.containers_behind(owner, network) {
-            if self.policy.sets_of(container).any(|(_, set)| set.is_pending()) {
+            let lacks_first_rules = self.policy.without_first_rules.contains(&container.id);
+            if lacks_first_rules || self.policy.sets_of(container).any(|(_, set)| set.is_pending()) {
                 addresses.extend(&container.addresses);
             }
         }
