@@ -72,6 +72,8 @@ pub(crate) struct EnforcementReport {
     pub(crate) holds_egress: bool,
     /// Whether the clients of the ports that Docker has opened are filtered.
     pub(crate) holds_ingress: bool,
+    /// Whether Docker has opened any.
+    pub(crate) has_docker_ports: bool,
     /// The addresses of the other containers on its bridges, to which no rule applies.
     pub(crate) neighbours: Vec<RangeInclusive<IpAddr>>,
     /// The one of `problems` that says how it gets around its egress rules.

@@ -19,7 +19,7 @@ use crate::host::dns::{GatewayResolvConfs, container_files, etc_netns, nofollow,
 use crate::host::helper::channel::HelperReply;
 use crate::host::helper::protocol::{HelperError, HelperSetup, is_in_etc_netns, refusal};
 use crate::host::helper::{HelperRequest, NamespaceRequest};
-use crate::host::net::{docker_user, iptables};
+use crate::host::net::{address_filter, docker_user, iptables};
 use crate::host::os::socket_file;
 use crate::host::privsep::system_files;
 use crate::host::process::edge_process::{self, EDGE_SOCKET};
@@ -208,6 +208,7 @@ fn in_namespace(request: NamespaceRequest, fds: &[OwnedFd]) -> io::Result<Helper
         (NamespaceRequest::CopyDockerUser { is_ipv6, ports }, _) => {
             HelperReply::of(docker_user::update_copy(is_ipv6, ports)?)
         }
+        (NamespaceRequest::InstallFilter(filter), _) => HelperReply::of(address_filter::iptables::install(&filter)?),
         (NamespaceRequest::SteerDns, [udp, tcp]) => HelperReply::of_fd(sk_lookup::steer(udp, tcp)?),
         (NamespaceRequest::SteerDns, _) => Err(ErrorKind::InvalidInput.into()),
     })

@@ -21,7 +21,12 @@ struct BridgeLab {
 impl BridgeLab {
     fn start(docker: Docker) -> BridgeLab {
         let underlay = Underlay::new();
-        let (server, host) = (Host::without_engine(&underlay, 9), Host::start_with(&underlay, 1, docker));
+        let host = Host::start_with(&underlay, 1, docker);
+        BridgeLab::on(underlay, host)
+    }
+
+    fn on(underlay: Underlay, host: Host) -> BridgeLab {
+        let server = Host::without_engine(&underlay, 9);
         server.run("for port in 81 82; do busybox httpd -p 0.0.0.0:$port -h /run/image/www; done");
         underlay.run("ip address add 192.0.2.66/24 dev br0; for n in 66 254; do ip address add 2001:db8::$n/64 dev br0 nodad; done");
         host.run("ip address add 2001:db8::1/64 dev eth0 nodad; busybox httpd -p 81 -h /run");
@@ -82,7 +87,10 @@ fn can_run() -> Result<(), String> {
 #[test]
 fn no_socket_address_or_proxy_gets_around_the_rules() {
     need!(can_run());
-    let lab = BridgeLab::start(Docker::Current);
+    try_to_get_around_the_rules(&BridgeLab::start(Docker::Current));
+}
+
+fn try_to_get_around_the_rules(lab: &BridgeLab) {
     let host = &lab.host;
     lab.start_app("app", "-p 8080:80", "web");
     host.run("docker run -d --name crawler --network proxy -l vxmesh.allow=any busybox web");
@@ -110,6 +118,13 @@ fn no_socket_address_or_proxy_gets_around_the_rules() {
     assert!(!lab.reaches("crawler", "192.0.2.1:8080"));
     assert!(!host.has_problem("bypass*", &[]) && !host.has_problem("bridge*", &[]));
 
+    // Docker masquerades a container from another bridge, or sends it through docker-proxy.
+    host.run("docker run -d --name stranger --stop-signal KILL busybox web");
+    assert!(lab.reaches("stranger", "192.0.2.1:8080"));
+    host.run("vxmesh policy deny --ingress app private");
+    assert!(!lab.reaches("stranger", "192.0.2.1:8080"));
+    host.run("curl -sf --max-time 5 192.0.2.1:8080/cgi-bin/page; curl -sf --max-time 5 172.17.0.1:8080/cgi-bin/page");
+
     host.run("vxmesh policy rm app --all");
     assert!(lab.is_untouched("app") && lab.reaches("app", FORBIDDEN));
     assert_eq!(lab.answers(ABUSERS, 8080), [true, true]);
@@ -117,7 +132,63 @@ fn no_socket_address_or_proxy_gets_around_the_rules() {
 }
 
 mod long {
+    use std::fs;
+
     use super::*;
+    use crate::firewalls::{CONFINED, replace};
+
+    #[test]
+    #[ignore = "long"]
+    fn the_rules_hold_without_nf_tables_also_for_a_confined_daemon() {
+        need!(can_run().and_then(|()| support::tool("iptables-legacy")));
+        let underlay = Underlay::new();
+        let host = Host::without_engine(&underlay, 1);
+        fs::write(host.file("/run/without_nftables.c"), include_str!("without_nftables.c")).unwrap();
+        host.run("cc -o /run/without-nftables /run/without_nftables.c");
+        host.choose_docker();
+        replace(&host, "vxmesh", &CONFINED.replace("exec ", "exec /run/without-nftables "));
+        for program in ["iptables", "ip6tables", "iptables-save", "iptables-restore", "ip6tables-restore"] {
+            host.run(&format!("ln -s $(command -v xtables-legacy-multi) /run/bin/{program}"));
+        }
+        host.start_docker();
+        host.run("tar -c -C /run/image . | docker import - busybox");
+
+        let lab = BridgeLab::on(underlay, host);
+        try_to_get_around_the_rules(&lab);
+        lab.host.run("! ip6tables -S | grep VXMESH_RULES");
+        assert_eq!(lab.inside("app", "iptables -S").filter(|rules| rules.contains("VXMESH_RULES")), None);
+
+        // The filter lets a container's own connections and its neighbours pass.
+        lab.host.run(
+            "vxmesh policy allow --ingress app 192.0.2.254:80; docker run -d --name db --network blog busybox web",
+        );
+        assert!(lab.inside("app", "iptables -S").unwrap().contains("VXMESH_RULES_IN") && lab.reaches("app", FORBIDDEN));
+        assert!(lab.reaches("db", "172.30.0.2"));
+        assert_eq!([ABUSERS, VISITORS].map(|clients| lab.answers(clients, 8080)), [[false, false], [true, false]]);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn without_docker_proxy_a_masqueraded_container_does_not_pass_for_the_host() {
+        need!(can_run());
+        let underlay = Underlay::new();
+        let host = Host::start_with(&underlay, 1, Docker::Current);
+        host.stop_docker();
+        host.run(r#"sed -i 's/^{/{"userland-proxy": false, /' /etc/docker/daemon.json"#);
+        host.start_docker();
+        let lab = BridgeLab::on(underlay, host);
+        lab.host.run("for name in app stranger; do docker run -d --name $name --network proxy -p 80 busybox web; done");
+        let port = lab.host.run("docker port app 80 | head -n 1 | cut -d : -f 2");
+        let server = format!("192.0.2.1:{port}");
+
+        // Docker keeps the containers of docker_gwbridge apart, unless the operator says otherwise.
+        lab.host.run("iptables -I DOCKER-USER -j ACCEPT");
+        wait_until("the stranger gets in", || lab.reaches("stranger", &server));
+        eventually(&lab.host, "vxmesh policy allow --ingress app 192.0.2.254");
+        assert!(!lab.reaches("stranger", &server));
+        lab.host.run(&format!("curl -sf --max-time 5 {server}/cgi-bin/page"));
+        lab.underlay.run(&format!("curl -sf --max-time 5 {server}/cgi-bin/page"));
+    }
 
     /// Tries both servers at once, and prints the ports that have answered.
     const FIRST_CALLS: &str =

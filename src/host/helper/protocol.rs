@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::host::net::address_filter::rules::AddressFilter;
+
 /// Fits the names and gateways of 10,000 networks.
 pub(crate) const MAX_HELPER_REQUEST_LEN: usize = 2 << 20;
 const IFNAMSIZ: usize = 16;
@@ -130,6 +132,8 @@ pub(crate) enum NamespaceRequest {
         is_ipv6: bool,
         ports: Vec<DockerPort>,
     },
+    /// Replaces the namespace's filter, with iptables.
+    InstallFilter(AddressFilter),
 }
 
 /// A published port, as Docker's firewall rules need to know it.
@@ -237,7 +241,8 @@ impl HelperRequest {
                 NamespaceRequest::OpenTun
                 | NamespaceRequest::SteerDns
                 | NamespaceRequest::Iptables(_)
-                | NamespaceRequest::CopyDockerUser { .. },
+                | NamespaceRequest::CopyDockerUser { .. }
+                | NamespaceRequest::InstallFilter(_),
             )
             | HelperRequest::LoadQueueFilter
             | HelperRequest::ReadSystemFile(_)

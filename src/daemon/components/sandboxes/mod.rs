@@ -30,7 +30,7 @@ use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
 
-use self::bridges::{BridgeGuard, BridgeNeeds, HostFilter, is_guarded_here};
+use self::bridges::{BridgeGuard, BridgeNeeds, is_guarded_here};
 use self::downed_links::DownedLinks;
 use self::other_interfaces::SandboxLimits;
 use self::single_stack::{OpenTargets, ServedPort};
@@ -39,6 +39,8 @@ use crate::api::EnforcementReport;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::shared::state::{DaemonShared, DaemonState, locked};
 use crate::host::error::Error;
+use crate::host::net::address_filter::KeptFilter;
+use crate::host::net::address_filter::rules::AddressFilter;
 use crate::host::net::netlink::{KernelLink, Netlink, ReplyNeeds, ReplyPorts, WayOut};
 use crate::host::sandbox::interface::own_link;
 use crate::host::sandbox::netns;
@@ -55,8 +57,8 @@ pub(in crate::daemon) struct SandboxVisitor {
     shared: Arc<DaemonShared>,
     /// The sandboxes that have needed something. Held during visits, so lock it before the state.
     known: Mutex<BTreeMap<NamespaceId, KnownSandbox>>,
-    /// Lock it after `known`.
-    host_filter: Mutex<HostFilter>,
+    /// For the clients whose addresses Docker hides. Lock it after `known`.
+    host_filter: Mutex<KeptFilter>,
     downed_links: Mutex<DownedLinks>,
 }
 
@@ -166,6 +168,7 @@ impl KnownSandbox {
             endpoints: self.needs.endpoints.iter().map(|endpoint| endpoint.id).collect(),
             holds_egress: bridges.is_some_and(|needs| self.guard.holds_egress(needs)),
             holds_ingress: bridges.is_some_and(|needs| self.guard.holds_ingress(needs)),
+            has_docker_ports: bridges.is_some_and(BridgeNeeds::has_docker_ports),
             neighbours: self.guard.neighbours(),
             egress_bypass: self.egress_bypass().map(|problem| problem.what),
             problems: problems.map(|problem| problem.what).collect(),
@@ -287,7 +290,6 @@ impl SandboxVisitor {
         for sandbox in in_turn.into_iter().take(VISITS_PER_REFRESH) {
             sandbox.is_complete = false;
         }
-        locked(&self.host_filter).check(&self.shared.own);
         self.visit_due(&mut known);
     }
 
@@ -327,10 +329,19 @@ impl SandboxVisitor {
         self.shared.report_problems(ProblemSource::Servers, single_stack::problems(unanswered));
     }
 
-    /// Keeps the filter at docker-proxy's sockets, and tells the sandboxes with rules there whether it is in force.
+    /// Keeps the host's filter, and tells the sandboxes with rules there whether it is in force.
     fn sync_host_filter(&self, known: &mut BTreeMap<NamespaceId, KnownSandbox>) {
-        let mut filter = locked(&self.host_filter);
-        filter.sync(&self.shared.own, known.values().flat_map(|sandbox| sandbox.guard.host_rules()));
+        let filter = &mut *locked(&self.host_filter);
+        let rules = || known.values().flat_map(|sandbox| sandbox.guard.host_rules());
+        if filter.is_due() || !rules().eq(&filter.filter().rules) {
+            let wanted = AddressFilter { rules: rules().cloned().collect() };
+            // Without a thread, the next refresh tries again.
+            _ = self.shared.own.run(|| {
+                filter.sync(wanted);
+                Ok(())
+            });
+        }
+
         for sandbox in known.values_mut() {
             sandbox.guard.note_host_filter(filter.error());
         }

@@ -213,7 +213,7 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("bypass_by_interface", "limit", "rules"),
     ("bypass_by_interface", "remedy", "disconnect the container from that network, or remove the interface"),
     ("bridge_unfiltered", "effect", "its ports 80/tcp answer no client from outside"),
-    ("bridge_unfiltered", "why", "cannot open a netlink socket for nftables: Protocol not supported (os error 93)"),
+    ("bridge_unfiltered", "why", "cannot run iptables-restore: No such file or directory (os error 2)"),
     ("bridge_routes_failed", "why", "cannot add a routing rule: Operation not supported (os error 95)"),
     ("bypass_by_port", "port", "8080"),
     ("services_idle", "names", "service shop"),

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use serde::{Deserialize, Serialize};
 
 use super::endpoint::{EndpointPolicy, Neighborhood, PeerPlace};
 use super::lan::LanSubnets;
@@ -45,7 +46,7 @@ const SPECIAL_IPV6: [Ipv6Net; 2] = [ipv6_net(0x2000, 0, 3), ipv6_net(0xff00, 0, 
 const IPV4_CARRIERS: [Ipv6Net; 2] = [ipv6_net(0x2002, 0, 16), ipv6_net(0x64, 0xff9b, 96)];
 
 /// Packets that ingress rules treat alike, whoever sends them.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PortClass {
     Tcp(RangeInclusive<u16>),
     Udp(RangeInclusive<u16>),

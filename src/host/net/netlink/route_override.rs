@@ -4,7 +4,7 @@
 //! ```text
 //! 32710: from 172.18.0.2 lookup main                      # replies to clients on the bridge
 //! 32710: ipproto udp sport 53 lookup main                 # the same, from a socket without an address
-//! 32711: to 172.18.0.1 lookup 4788999                     # the host
+//! 32711: to 172.18.0.1 dport 1-65534 lookup 4788999       # the host
 //! 32712: lookup main suppress_prefixlength 0              # neighbours
 //! 32713: lookup main suppress_ifgroup 4789                # a default route, unless it is a bridge's
 //! 32714: lookup 4788999                                   # our gateway, or else unreachable
@@ -20,7 +20,7 @@ use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::LinkAttribute;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
-use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::workers::fallback::is_kernel_before;
 
@@ -218,8 +218,14 @@ impl RouteOverride<'_> {
             MovedTraffic::All => {
                 let replies = own.iter().map(|address| rule().from(*address));
                 let udp_replies = self.udp_ports.iter().map(|ports| rule().with_source_ports(ports));
+                // dockerd looks up the route to the gateway without a port, and cannot move the default route unless it
+                // finds the bridge.
+                let any_port = RuleAttribute::DestinationPortRange(RulePortRange::new(1, u16::MAX - 1));
+                let to_host =
+                    hosts.iter().filter(|_| can_route_by_port()).map(|host| rule().to(*host).with(any_port.clone()));
+
                 steps.push(replies.chain(udp_replies).map(|rule| rule.to_table(MAIN_TABLE)).collect());
-                steps.push(hosts.iter().map(|host| rule().to(*host).to_table(WAY_OUT_TABLE)).collect());
+                steps.push(to_host.map(|rule| rule.to_table(WAY_OUT_TABLE)).collect());
                 steps.push(vec![rule().with(RuleAttribute::SuppressPrefixLen(0)).to_table(MAIN_TABLE)]);
                 steps.push(vec![rule().with(unless_by_bridge).to_table(MAIN_TABLE)]);
                 steps.push(vec![rule().to_table(WAY_OUT_TABLE)]);

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use libc::c_int;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
+use vxmesh_datapath::core::family::IpFamily;
 
 use super::message::{NFT_NLMSGHDR_LEN, NftTable, message};
 use crate::host::error::{Error, failed};
@@ -22,6 +23,12 @@ impl Nftables {
 
     pub(in crate::host) fn has_table(&self, table: NftTable) -> bool {
         self.send(&table.lookup()).is_ok()
+    }
+
+    /// Whether the kernel has nf_tables. Its netlink for netfilter also serves conntrack and ipset.
+    pub(in crate::host) fn is_in_kernel(&self) -> bool {
+        let answer = self.send(&NftTable { family: IpFamily::V4, name: "vxmesh" }.lookup());
+        answer.err().is_none_or(|e| e.kind() == io::ErrorKind::NotFound)
     }
 
     /// Makes all `requests` in one transaction.

@@ -101,7 +101,7 @@ impl NftTable {
     }
 
     /// Creates a chain that only rules lead to.
-    pub(super) fn new_chain(self, name: &str) -> Vec<u8> {
+    pub(in crate::host) fn new_chain(self, name: &str) -> Vec<u8> {
         let attributes = [text(NFTA_CHAIN_TABLE, self.name), text(NFTA_CHAIN_NAME, name)];
         self.request(libc::NFT_MSG_NEWCHAIN, libc::NLM_F_CREATE, &attributes)
     }
@@ -122,7 +122,12 @@ impl NftTable {
     }
 
     /// Creates a set of address ranges, which must have gaps between them. `id` is unique within the table.
-    pub(super) fn new_address_set(self, name: &str, id: u32, ranges: &[RangeInclusive<IpAddr>]) -> Vec<Vec<u8>> {
+    pub(in crate::host) fn new_address_set(
+        self,
+        name: &str,
+        id: u32,
+        ranges: &[RangeInclusive<IpAddr>],
+    ) -> Vec<Vec<u8>> {
         let key_type = if self.family == IpFamily::V4 { IPV4_ADDRESS_TYPE } else { IPV6_ADDRESS_TYPE };
         let set = [
             text(NFTA_SET_TABLE, self.name),
@@ -185,7 +190,7 @@ pub(in crate::host) fn compare(field: PacketField, operator: c_int, bytes: &[u8]
     [load_field(field, bytes.len()), compare_register(operator, bytes)].concat()
 }
 
-pub(super) fn is_in_address_set(field: PacketField, family: IpFamily, set: &str) -> Vec<u8> {
+pub(in crate::host) fn is_in_address_set(field: PacketField, family: IpFamily, set: &str) -> Vec<u8> {
     let lookup = expression("lookup", &[text(NFTA_LOOKUP_SET, set), number(NFTA_LOOKUP_SREG, libc::NFT_REG_1)]);
     [load_field(field, address_len(family)), lookup].concat()
 }
@@ -201,7 +206,7 @@ fn load_field((header, offset): PacketField, length: usize) -> Vec<u8> {
 }
 
 /// Matches if conntrack's state is one of `bits`.
-pub(super) fn has_ct_state(bits: u32) -> Vec<u8> {
+pub(in crate::host) fn has_ct_state(bits: u32) -> Vec<u8> {
     let none = 0_u32.to_ne_bytes();
     let mask = [
         number(NFTA_BITWISE_SREG, libc::NFT_REG_1),
@@ -213,7 +218,7 @@ pub(super) fn has_ct_state(bits: u32) -> Vec<u8> {
     [load_ct(libc::NFT_CT_STATE), expression("bitwise", &mask), compare_register(libc::NFT_CMP_NEQ, &none)].concat()
 }
 
-pub(super) fn has_ct_direction(direction: u8) -> Vec<u8> {
+pub(in crate::host) fn has_ct_direction(direction: u8) -> Vec<u8> {
     [load_ct(libc::NFT_CT_DIRECTION), compare_register(libc::NFT_CMP_EQ, &[direction])].concat()
 }
 
@@ -252,16 +257,16 @@ pub(in crate::host) fn drop_packet() -> Vec<u8> {
     verdict(&[number(NFTA_VERDICT_CODE, libc::NF_DROP)])
 }
 
-pub(super) fn accept_packet() -> Vec<u8> {
+pub(in crate::host) fn accept_packet() -> Vec<u8> {
     verdict(&[number(NFTA_VERDICT_CODE, libc::NF_ACCEPT)])
 }
 
-pub(super) fn go_to_chain(chain: &str) -> Vec<u8> {
+pub(in crate::host) fn go_to_chain(chain: &str) -> Vec<u8> {
     verdict(&[number(NFTA_VERDICT_CODE, libc::NFT_GOTO), text(NFTA_VERDICT_CHAIN, chain)])
 }
 
 /// Answers with a TCP reset, or with an ICMP error of this code.
-pub(super) fn reject(kind: c_int, icmp_code: u8) -> Vec<u8> {
+pub(in crate::host) fn reject(kind: c_int, icmp_code: u8) -> Vec<u8> {
     expression("reject", &[number(NFTA_REJECT_TYPE, kind), attribute(NFTA_REJECT_ICMP_CODE, &[icmp_code])])
 }
 

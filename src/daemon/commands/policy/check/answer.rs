@@ -1,7 +1,9 @@
 //! Words the answer of a check.
 
 use vxmesh_controlplane::tables::Tables;
-use vxmesh_datapath::core::policy::{ANY_PUBLIC_ADDRESS, Direction, Peer, PolicyVerdict, RefusalCause, Target};
+use vxmesh_datapath::core::policy::{
+    ANY_PUBLIC_ADDRESS, Direction, Peer, PeerPlace, PolicyVerdict, RefusalCause, Target,
+};
 
 use super::paths::CheckedPath;
 use super::ruling::Ruling;
@@ -72,20 +74,27 @@ pub(super) fn bridge_decision(
 
 /// The answer for a connection that `ruling` refuses, if the container's host has reported a way around that.
 pub(super) fn bypass_decision(
+    tables: &Tables,
     check: &api::PolicyCheck,
     target: &Target,
     ruling: &Ruling<'_>,
     report: &api::EnforcementReport,
 ) -> Option<api::PolicyDecision> {
     let Ruling { address, by, direction, .. } = *ruling;
-    let how = match &report.egress_bypass {
-        _ if report.neighbours.iter().any(|range| range.contains(&address)) => {
-            format!("{address} is on a bridge network of {}, whose containers reach each other", by.name)
+    let is_own_host = address.is_loopback() || tables.place_of(by, address) == Some(PeerPlace::OwnHost);
+
+    let outcome = match (direction, &report.egress_bypass) {
+        (Direction::Ingress, _) if is_own_host && report.has_docker_ports => {
+            "is allowed: programs on a container's own host always reach the ports that Docker has opened".to_owned()
         }
-        Some(problem) if direction == Direction::Egress => problem.clone(),
+        _ if report.neighbours.iter().any(|range| range.contains(&address)) => format!(
+            "can bypass the rules: {address} is on a bridge network of {}, whose containers reach each other",
+            by.name
+        ),
+        (Direction::Egress, Some(problem)) => format!("can bypass the rules: {problem}"),
         _ => return None,
     };
-    let reason = format!("{} can bypass the rules: {how}", connection_text(check, target));
+    let reason = format!("{} {outcome}", connection_text(check, target));
     Some(api::PolicyDecision { allowed: true, reason, ..Default::default() })
 }
 

@@ -76,7 +76,7 @@ impl Control {
         if paths.leave_overlay
             && !ruling.passes()
             && let Some(report) = enforcement.of(&ruling.by.id)
-            && let Some(bypass) = bypass_decision(check, &target, &ruling, report)
+            && let Some(bypass) = bypass_decision(tables, check, &target, &ruling, report)
         {
             return Ok(bypass);
         }

@@ -3,31 +3,42 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use ipnet::IpNet;
+use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::BridgePorts;
 use vxmesh_controlplane::tables::Protocol;
-use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::policy::{PortClass, RefusedClients};
 
 use super::find::DockerBridge;
-use crate::host::net::nftables::filter::AddressRule;
+use crate::host::net::address_filter::rules::{AddressRule, FilterHook};
 
 /// Lets connections on a bridge begin only with the neighbours, and not even with the host.
 ///
 /// For outbound ones, routing rules alone would not do: any program can bind a socket to the interface, or to its address.
-pub(super) fn neighbours_only(bridge: &DockerBridge) -> Vec<AddressRule> {
-    let neighbours = bridge.neighbours().into_iter().map(|peers| on_bridge(bridge, peers, true));
-    neighbours.chain(refusing_all(bridge)).collect()
+pub(super) fn neighbours_only(bridge: &DockerBridge, hook: FilterHook) -> Vec<AddressRule> {
+    let mut rules = Vec::from_iter(bridge.neighbours().into_iter().map(|peers| on_bridge(bridge, hook, peers, true)));
+    // Also by IPv6 if the container has only a link-local address, at which the host would answer.
+    for all in bridge.families.iter().map(|family| family.all_addresses()) {
+        rules.push(on_bridge(bridge, hook, vec![all.network()..=all.broadcast()], false));
+    }
+    rules
 }
 
-/// Refuses the `refused` clients on a bridge, except for the host and the neighbours.
-pub(super) fn inbound(bridge: &DockerBridge, refused: &[RefusedClients]) -> Vec<AddressRule> {
+/// Refuses the `refused` clients on a bridge, except for the neighbours and the host. A program that connects to one of
+/// `host_addresses` comes from that address.
+pub(super) fn inbound(
+    bridge: &DockerBridge,
+    refused: &[RefusedClients],
+    host_addresses: &[IpAddr],
+) -> Vec<AddressRule> {
     let mut admitted = bridge.neighbours();
-    admitted.extend(bridge.attached.host_addresses.iter().map(|host| vec![*host..=*host]));
+    let hosts = bridge.attached.host_addresses.iter().chain(host_addresses).filter(|ip| has_family(bridge, **ip));
+    admitted.extend(hosts.into_set().into_iter().map(|host| vec![*host..=*host]));
 
-    let mut rules: Vec<AddressRule> = admitted.into_iter().map(|peers| on_bridge(bridge, peers, true)).collect();
+    let mut rules = Vec::from_iter(admitted.into_iter().map(|peers| on_bridge(bridge, FilterHook::Input, peers, true)));
     for clients in refused.iter().filter(|it| it.addresses.first().is_some_and(|it| has_family(bridge, *it.start()))) {
         let ports = Some(clients.ports.clone());
-        rules.push(AddressRule { ports, ..on_bridge(bridge, clients.addresses.clone(), false) });
+        rules.push(AddressRule { ports, ..on_bridge(bridge, FilterHook::Input, clients.addresses.clone(), false) });
     }
     rules
 }
@@ -38,19 +49,58 @@ pub(super) fn at_docker_proxy(ports: &[BridgePorts], refused: &[RefusedClients])
     let mut rules = Vec::new();
     for run in ports {
         for (clients, targets) in refusals_at(run, refused) {
-            let published = run.on_host(*targets.start())..=run.on_host(*targets.end());
-            let ports =
-                if run.protocol == Protocol::Tcp { PortClass::Tcp(published) } else { PortClass::Udp(published) };
             rules.push(AddressRule {
+                hook: FilterHook::HostInput,
                 ifindex: None,
                 own_address: Some(run.address).filter(|address| !address.is_unspecified()),
-                ports: Some(ports),
+                ports: Some(port_class(run.protocol, run.on_host(*targets.start())..=run.on_host(*targets.end()))),
                 peers: clients.addresses.clone(),
                 passes: false,
             });
         }
     }
     rules
+}
+
+/// Refuses the `refused` clients that the host forwards to a container's `ports` on a bridge. Docker masquerades those
+/// from its other bridges, so the container would take them for the host.
+pub(super) fn before_masquerading(
+    bridge: &DockerBridge,
+    ports: &[BridgePorts],
+    refused: &[RefusedClients],
+) -> Vec<AddressRule> {
+    let mut rules = Vec::new();
+    for own in bridge.attached.addresses.iter().map(IpNet::addr) {
+        let is_of_family = |ip: IpAddr| ip.is_ipv4() == own.is_ipv4();
+        let rule = |ports, peers, passes| AddressRule {
+            hook: FilterHook::Forward,
+            ifindex: None,
+            own_address: Some(own),
+            ports,
+            peers,
+            passes,
+        };
+
+        let mut refusals = Vec::new();
+        for run in ports.iter().filter(|run| is_of_family(run.address)) {
+            for (clients, targets) in refusals_at(run, refused) {
+                refusals.push(rule(Some(port_class(run.protocol, targets)), clients.addresses.clone(), false));
+            }
+        }
+        if refusals.is_empty() {
+            continue;
+        }
+
+        // With br_netfilter, the frames between neighbours pass this hook too.
+        let neighbours =
+            bridge.neighbours().into_iter().filter(|it| it.first().is_some_and(|it| is_of_family(*it.start())));
+        rules.extend(neighbours.map(|peers| rule(None, peers, true)).chain(refusals));
+    }
+    rules
+}
+
+fn port_class(protocol: Protocol, ports: RangeInclusive<u16>) -> PortClass {
+    if protocol == Protocol::Tcp { PortClass::Tcp(ports) } else { PortClass::Udp(ports) }
 }
 
 /// Those of `refused` that could connect to some of the ports of `run`, each with these ports in the container.
@@ -70,15 +120,8 @@ pub(super) fn refusals_at<'a>(
     })
 }
 
-/// Also in a family of which the container has only a link-local address, at which the host would answer.
-fn refusing_all(bridge: &DockerBridge) -> [AddressRule; 2] {
-    IpFamily::BOTH
-        .map(IpFamily::all_addresses)
-        .map(|all| on_bridge(bridge, vec![all.network()..=all.broadcast()], false))
-}
-
-fn on_bridge(bridge: &DockerBridge, peers: Vec<RangeInclusive<IpAddr>>, passes: bool) -> AddressRule {
-    AddressRule { ifindex: Some(bridge.attached.link.index), own_address: None, ports: None, peers, passes }
+fn on_bridge(bridge: &DockerBridge, hook: FilterHook, peers: Vec<RangeInclusive<IpAddr>>, passes: bool) -> AddressRule {
+    AddressRule { hook, ifindex: Some(bridge.attached.link.index), own_address: None, ports: None, peers, passes }
 }
 
 fn has_family(bridge: &DockerBridge, of: IpAddr) -> bool {

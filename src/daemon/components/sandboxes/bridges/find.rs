@@ -1,10 +1,13 @@
 //! Finds a container's interfaces on Docker's bridges: veths whose other end is a port of a bridge of the host. dockerd
 //! could tell too, but not during a container's start, and never about `docker_gwbridge`.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
+use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::ipam::{address, number};
 
 use super::needs::RuleReach;
@@ -16,6 +19,8 @@ use crate::host::sandbox::netns::Namespace;
 #[derive(Clone, Debug)]
 pub(super) struct DockerBridge {
     pub(super) attached: BridgeLink,
+    /// Those in which the container has any address there.
+    pub(super) families: BTreeSet<IpFamily>,
     is_gateway_bridge: bool,
 }
 
@@ -45,7 +50,7 @@ fn addresses_between(subnet: IpNet, taken: &[IpAddr]) -> Vec<RangeInclusive<IpAd
 /// Remembers a container's bridges, so that the host's namespace is entered only when its veths change.
 #[derive(Debug, Default)]
 pub(super) struct BridgeFinder {
-    veths: Vec<(KernelLink, Vec<IpNet>)>,
+    veths: Vec<(KernelLink, Vec<KernelAddress>)>,
     pub(super) bridges: Vec<DockerBridge>,
 }
 
@@ -55,11 +60,11 @@ impl BridgeFinder {
         let mut links = netlink.links()?;
         links.retain(|link| link.veth_or_tap && link.peer.is_some());
         let addresses = if links.is_empty() { Vec::new() } else { netlink.addresses()? };
-        let own = |link: &KernelLink| on_link(&addresses, link).filter(|it| it.global).map(|it| it.net).collect();
-        let mut veths: Vec<(KernelLink, Vec<IpNet>)> =
+        let own = |link: &KernelLink| on_link(&addresses, link).copied().collect();
+        let mut veths: Vec<(KernelLink, Vec<KernelAddress>)> =
             links.into_iter().map(|link| (link.clone(), own(&link))).collect();
         // Those of Docker in Docker are ports of an inner bridge, and have no address.
-        veths.retain(|(_, addresses)| !addresses.is_empty());
+        veths.retain(|(_, addresses)| addresses.iter().any(|it| it.global));
 
         if veths == self.veths {
             return Ok(false);
@@ -71,7 +76,7 @@ impl BridgeFinder {
 }
 
 /// The bridges to which a container's `veths` lead. Call this in the host's namespace.
-fn bridges_behind(veths: &[(KernelLink, Vec<IpNet>)]) -> Result<Vec<DockerBridge>, Error> {
+fn bridges_behind(veths: &[(KernelLink, Vec<KernelAddress>)]) -> Result<Vec<DockerBridge>, Error> {
     let netlink = Netlink::open()?;
     let link_at = |index: Option<u32>| index.map_or(Ok(None), |index| netlink.link_at(index));
     let host_addresses = netlink.addresses()?;
@@ -83,8 +88,10 @@ fn bridges_behind(veths: &[(KernelLink, Vec<IpNet>)]) -> Result<Vec<DockerBridge
         let Some(bridge) = link_at(port.master)?.filter(|master| master.bridge) else { continue };
 
         let host_addresses = on_link(&host_addresses, &bridge).map(|it| it.net.addr()).collect();
-        let attached = BridgeLink { link: link.clone(), addresses: addresses.clone(), host_addresses };
-        bridges.push(DockerBridge { attached, is_gateway_bridge: bridge.name == GATEWAY_BRIDGE });
+        let families = addresses.iter().map(|it| IpFamily::of(it.net.addr())).into_set();
+        let addresses = addresses.iter().filter(|it| it.global).map(|it| it.net).collect();
+        let attached = BridgeLink { link: link.clone(), addresses, host_addresses };
+        bridges.push(DockerBridge { attached, families, is_gateway_bridge: bridge.name == GATEWAY_BRIDGE });
     }
     Ok(bridges)
 }

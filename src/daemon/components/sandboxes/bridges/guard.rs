@@ -13,8 +13,9 @@ use super::find::{BridgeFinder, DockerBridge};
 use super::needs::{BridgeNeeds, RuleReach};
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::host::error::Error;
+use crate::host::net::address_filter::rules::{AddressFilter, AddressRule, FilterHook};
+use crate::host::net::address_filter::{KeptFilter, has_filter_here, remove_filter_here};
 use crate::host::net::netlink::{MovedTraffic, Netlink, ReplyPorts, RouteOverride, WayOut, can_route_by_port};
-use crate::host::net::nftables::filter::{AddressFilter, AddressRule, FilterState};
 use crate::host::sandbox::netns::Namespace;
 use crate::host::sandbox::sockets::has_tcp_connection_here;
 
@@ -30,9 +31,7 @@ pub(in crate::daemon) struct BridgeGuard {
     has_own_way_out: bool,
     /// The interface on a bridge that has a default route.
     bridge_with_default_route: Option<String>,
-    filter: AddressFilter,
-    /// Why `filter` is not in force.
-    filter_error: Option<String>,
+    filter: KeptFilter,
     /// The container's part of the host's filter, and why that is not in force.
     host_rules: Vec<AddressRule>,
     host_filter_error: Option<String>,
@@ -57,14 +56,15 @@ impl Default for ClientVerdicts {
 
 /// Whether the calling thread's namespace has routing rules or a filter of a guard.
 pub(in crate::daemon) fn is_guarded_here() -> Result<bool, Error> {
-    Ok(Netlink::open()?.has_route_override()? || !AddressFilter::default().has_its_tables())
+    Ok(Netlink::open()?.has_route_override()? || has_filter_here())
 }
 
 impl BridgeGuard {
     /// Takes charge of what an earlier daemon has left in the namespace.
     pub(in crate::daemon) fn inherit(&mut self) {
-        if !self.is_installed {
-            self.is_installed = true;
+        self.is_installed = true;
+        self.filter.inherit();
+        if self.moved == MovedTraffic::Nothing {
             self.moved = MovedTraffic::OpenConnections;
         }
     }
@@ -128,14 +128,14 @@ impl BridgeGuard {
             netlink.sync_route_override(&self.route_override(needs, egress, &ways_out))?;
         }
 
-        self.is_installed =
-            self.moved != MovedTraffic::Nothing || !self.filter.is_empty() || self.filter_error.is_some();
+        let has_filter = !self.filter.filter().is_empty() || self.filter.error().is_some();
+        self.is_installed = has_filter || self.moved != MovedTraffic::Nothing || !self.closed_ports.is_empty();
         Ok(())
     }
 
     /// Removes all from the calling thread's namespace, whose container has left its last network of ours.
     pub(in crate::daemon) fn withdraw() -> Result<(), Error> {
-        let unfiltered = AddressFilter::default().install(FilterState::Stateful);
+        let unfiltered = remove_filter_here();
         Netlink::open()?.sync_route_override(&RouteOverride::default()).and(unfiltered)
     }
 
@@ -160,21 +160,19 @@ impl BridgeGuard {
 
     /// Installs the filter that closes the bridges within `egress`, and judges clients as `needs` say.
     fn sync_filter(&mut self, needs: Option<&BridgeNeeds>, egress: RuleReach) {
-        let outbound = self.bridges_within(egress).flat_map(filters::neighbours_only).collect();
-        let mut filter = AddressFilter { inbound: Vec::new(), outbound };
+        let mut rules = Vec::new();
+        for bridge in self.bridges_within(egress) {
+            rules.extend(filters::neighbours_only(bridge, FilterHook::Output));
+        }
         for bridge in self.bridges_within(needs.map_or(RuleReach::Nowhere, |needs| needs.ingress)) {
-            match &self.refused {
-                ClientVerdicts::Refused(refused) if needs.is_some_and(|needs| !needs.is_paused) => {
-                    filter.inbound.extend(filters::inbound(bridge, refused));
+            rules.extend(match (&self.refused, needs.filter(|needs| !needs.is_paused)) {
+                (ClientVerdicts::Refused(refused), Some(needs)) => {
+                    filters::inbound(bridge, refused, &needs.host_addresses)
                 }
-                _ => filter.inbound.extend(filters::neighbours_only(bridge)),
-            }
+                _ => filters::neighbours_only(bridge, FilterHook::Input),
+            });
         }
-
-        if filter != self.filter || self.filter_error.is_some() || !filter.has_its_tables() {
-            self.filter_error = filter.install(FilterState::Stateful).err().map(|e| e.to_string());
-            self.filter = filter;
-        }
+        self.filter.sync(AddressFilter { rules });
     }
 
     /// The published ports at which the rules refuse somebody, if there is no filter to do that.
@@ -218,12 +216,16 @@ impl BridgeGuard {
     /// Derives the container's part of the host's filter. Its own rules need no visit for that, so the filter can be in
     /// force before a pause ends.
     fn derive_host_rules(&mut self, needs: Option<&BridgeNeeds>) {
-        let applies =
-            |needs: &&BridgeNeeds| needs.ingress == RuleReach::AllBridges || self.has_bridge_within(needs.ingress);
-        self.host_rules = match (&self.refused, needs.filter(applies)) {
-            (ClientVerdicts::Refused(refused), Some(needs)) => filters::at_docker_proxy(&needs.ports, refused),
-            _ => Vec::new(),
-        };
+        let mut rules = Vec::new();
+        if let (ClientVerdicts::Refused(refused), Some(needs)) = (&self.refused, needs) {
+            if needs.ingress == RuleReach::AllBridges || self.has_bridge_within(needs.ingress) {
+                rules = filters::at_docker_proxy(&needs.ports, refused);
+            }
+            for bridge in self.bridges_within(needs.ingress) {
+                rules.extend(filters::before_masquerading(bridge, &needs.ports, refused));
+            }
+        }
+        self.host_rules = rules;
     }
 
     pub(in crate::daemon) fn host_rules(&self) -> &[AddressRule] {
@@ -237,7 +239,7 @@ impl BridgeGuard {
 
     /// Why one of the two filters is not in force.
     fn filter_error(&self) -> Option<&String> {
-        self.filter_error.as_ref().or(self.host_filter_error.as_ref())
+        self.filter.error().or(self.host_filter_error.as_ref())
     }
 
     /// Whether the container's way out leads through vxmesh, and through no bridge.

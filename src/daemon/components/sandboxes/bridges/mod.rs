@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | to the outside, and to the host | an `ip rule` sends it through vxmesh; a filter refuses what still takes the bridge |
 //! | from the outside | a filter in the container judges the client's address |
-//! | through docker-proxy, which hides the client | a filter on the host does |
+//! | through docker-proxy or masquerading, which hide the client | a filter on the host does |
 //! | from the host, and with the other containers there | it passes |
 //!
 //! | file | contents |
@@ -13,14 +13,11 @@
 //! | `find` | which of a container's interfaces are on Docker's bridges |
 //! | `filters` | the rules of both filters |
 //! | `guard` | what is in force in one container, and what gets around it |
-//! | `host_filter` | what is in force on the host |
 
 mod filters;
 mod find;
 mod guard;
-mod host_filter;
 mod needs;
 
 pub(super) use self::guard::{BridgeGuard, is_guarded_here};
-pub(super) use self::host_filter::HostFilter;
 pub(super) use self::needs::BridgeNeeds;

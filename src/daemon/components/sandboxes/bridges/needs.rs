@@ -1,5 +1,6 @@
 //! What a container's rules ask of its interfaces on Docker's bridges.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use vxmesh_controlplane::compact::OrderBy;
@@ -29,6 +30,8 @@ pub(in crate::daemon) struct BridgeNeeds {
     /// Those of the endpoints that outside clients could use. Empty unless each of them restricts ingress.
     pub(super) ingress_policies: Vec<ComparedPolicy>,
     pub(super) lan: LanSubnets,
+    /// Empty without `ingress_policies`, since each new bridge of Docker adds one.
+    pub(super) host_addresses: Vec<IpAddr>,
     pub(super) ports: Vec<BridgePorts>,
 }
 
@@ -45,6 +48,10 @@ impl PartialEq for ComparedPolicy {
 impl Eq for ComparedPolicy {}
 
 impl BridgeNeeds {
+    pub(in crate::daemon) fn has_docker_ports(&self) -> bool {
+        !self.ports.is_empty()
+    }
+
     /// `all` are the endpoints of one container. `None` unless it is Docker's, and has rules, a rate or a pause.
     pub(in crate::daemon) fn of(node: &NodeState, all: &[(&EndpointRecord, &Attachment)]) -> Option<BridgeNeeds> {
         let tables = &node.tables;
@@ -80,6 +87,8 @@ impl BridgeNeeds {
 
         let restricting = deciding.iter().filter(|_| ingress != RuleReach::Nowhere);
         let policies = restricting.filter_map(|endpoint| tables.compile_policy(endpoint));
+        let vtep = tables.underlay().vtep;
+        let host_addresses = tables.own_addresses().iter().chain([&vtep]).filter(|_| ingress != RuleReach::Nowhere);
         Some(BridgeNeeds {
             egress: if is_paused { RuleReach::AllBridges } else { egress },
             ingress: if is_paused { RuleReach::AllBridges } else { ingress },
@@ -87,6 +96,7 @@ impl BridgeNeeds {
             ways_out: ways_out.iter().map(|(endpoint, _)| endpoint.id).collect(),
             ingress_policies: policies.map(|policy| ComparedPolicy(Arc::new(policy))).collect(),
             lan: tables.lan().clone(),
+            host_addresses: host_addresses.copied().collect(),
             // An endpoint that has just joined knows none yet.
             ports: all
                 .iter()

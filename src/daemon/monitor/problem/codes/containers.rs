@@ -102,7 +102,7 @@ problems! {
             Because "{why}"
             So "{effect}"
             Do "make vxmesh's network its only one that is not internal, and restart the container"
-            Or "use Linux 4.17 or later with nf_tables";
+            Or "fix that cause";
         Host bridge_routes_failed[container](why) => "container {container} cannot be routed around Docker's bridge"
             Because "{why}"
             So "it may have no egress"

@@ -1,0 +1,69 @@
+//! The rules of a filter. They have no text, so the root helper can accept them.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+use vxmesh_datapath::core::family::IpFamily;
+use vxmesh_datapath::core::policy::PortClass;
+
+/// At each hook, the first matching rule decides. Packets that none matches pass, and so do those on `lo`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AddressFilter {
+    pub(crate) rules: Vec<AddressRule>,
+}
+
+/// A condition that is `None` matches all packets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AddressRule {
+    pub(crate) hook: FilterHook,
+    pub(crate) ifindex: Option<u32>,
+    /// The end of the connection that is not the peer's.
+    pub(crate) own_address: Option<IpAddr>,
+    pub(crate) ports: Option<PortClass>,
+    /// Of one family, sorted, and with gaps between them.
+    pub(crate) peers: Vec<RangeInclusive<IpAddr>>,
+    pub(crate) passes: bool,
+}
+
+/// Where a rule sees packets. Replies, ICMP errors and neighbor discovery pass all hooks but `HostInput`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum FilterHook {
+    /// The peer is the source.
+    Input,
+    /// As `Input`, without conntrack, which would be switched on for all traffic of the namespace.
+    HostInput,
+    /// The peer is the source. That is after DNAT, and before masquerading.
+    Forward,
+    /// The peer is the destination.
+    Output,
+}
+
+impl FilterHook {
+    pub(super) const ALL: [FilterHook; 4] =
+        [FilterHook::Input, FilterHook::HostInput, FilterHook::Forward, FilterHook::Output];
+
+    pub(super) fn is_stateful(self) -> bool {
+        self != FilterHook::HostInput
+    }
+}
+
+impl AddressFilter {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rules.is_empty()
+    }
+
+    pub(super) fn has_rules_for(&self, family: IpFamily) -> bool {
+        self.hooks(family).next().is_some()
+    }
+
+    /// The hooks at which a family has rules.
+    pub(super) fn hooks(&self, family: IpFamily) -> impl Iterator<Item = FilterHook> {
+        FilterHook::ALL.into_iter().filter(move |hook| self.rules_at(*hook, family).next().is_some())
+    }
+
+    pub(super) fn rules_at(&self, hook: FilterHook, family: IpFamily) -> impl Iterator<Item = &AddressRule> {
+        let is_of_family = move |peers: &RangeInclusive<IpAddr>| IpFamily::of(*peers.start()) == family;
+        self.rules.iter().filter(move |rule| rule.hook == hook && rule.peers.first().is_some_and(is_of_family))
+    }
+}
