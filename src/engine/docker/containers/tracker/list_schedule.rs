@@ -1,8 +1,7 @@
 //! Says how long one of dockerd's lists of containers may be used.
 //!
 //! With containerd's image store, each listed container costs dockerd several milliseconds of CPU time. So a list is
-//! fetched again after an event that concerns it, often while changes without an event are likely, and otherwise
-//! seldom.
+//! fetched again after an event that concerns it, often just after dockerd's start, and otherwise seldom.
 
 use std::time::{Duration, Instant};
 
@@ -32,11 +31,6 @@ impl ListSchedule {
     /// Makes all lists so far unusable, as after an event.
     pub(super) fn outdate_lists(&mut self, now: Instant) {
         self.changed_at = Some(now);
-        self.keep_polling(now);
-    }
-
-    /// Gives the jobs' next round new lists, because a container is in a state that ends without an event.
-    pub(super) fn keep_polling(&mut self, now: Instant) {
         self.settled_at = self.settled_at.max(Some(now + EVENT_SETTLING_TIME));
     }
 
@@ -85,15 +79,5 @@ mod tests {
             });
             assert_eq!(fetched[6..], *expected, "an event at {at} s");
         }
-    }
-
-    #[test]
-    fn lists_are_polled_until_a_state_without_events_has_ended() {
-        let fetched = fetches(|schedule, second, now| {
-            if (50..=60).contains(&second) && second % 5 == 0 {
-                schedule.keep_polling(now);
-            }
-        });
-        assert_eq!(fetched[6..], [55, 60, 65, 125, 185]);
     }
 }
