@@ -50,6 +50,9 @@ pub struct PolicyRule {
     pub target: String,
     /// Whether the rule only reports what it would refuse.
     pub dry_run: bool,
+    /// Whether the rule waits for Compose to bring its subject back. A container's is listed only on its host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub kept: bool,
 }
 
 /// Changes one subject's rules atomically.

@@ -2,18 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use vxmesh_controlplane::node::RULE_KEYS;
 use vxmesh_controlplane::tables::SERVICE_LABEL;
 use vxmesh_datapath::core::limits::bandwidth::{Bandwidth, BitRate};
 use vxmesh_datapath::core::policy::{Action, Direction, Rule, RuleSpec};
 
 use crate::engine::typos;
 
-const RULE_KEYS: [(&str, Action, Direction); 4] = [
-    ("allow", Action::Allow, Direction::Egress),
-    ("deny", Action::Deny, Direction::Egress),
-    ("allow-ingress", Action::Allow, Direction::Ingress),
-    ("deny-ingress", Action::Deny, Direction::Ingress),
-];
 /// A key that begins with another one stands before it, so that the nearest is proposed for a typo.
 const SETTING_KEYS: [&str; 7] = ["allow-ingress", "deny-ingress", "rate-out", "rate-in", "allow", "deny", "rate"];
 /// Words that people try instead.
@@ -197,12 +192,6 @@ pub(super) fn take_network_rules(options: &mut BTreeMap<String, String>) -> Resu
     }
     options.retain(|key, _| SettingSource::Option.setting(key).is_none());
     Ok(rules)
-}
-
-/// A target as a user would write it. The daemon has written the kind before a name that is a network's, or looks like
-/// a domain.
-pub(super) fn bare_target(target: &str) -> String {
-    target.trim_start_matches("network:").trim_start_matches("name:").replace("host:self", "host")
 }
 
 /// The first of these labels that is or resembles a setting.

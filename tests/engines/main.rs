@@ -27,6 +27,7 @@
 //! | [`podman`] | Podman 4, by the CNI plug-in |
 //! | [`policy`] | rules, rates and labels that are given through Docker and Podman |
 //! | [`rules_hold`] | the table of where a rule comes from, which bridges its container has, and what follows |
+//! | [`compose_rules`] | rules by command, and hooks, while Compose replaces containers and networks |
 //! | [`policy_names`] | rules about names beside Docker's resolver |
 //! | [`rival_names`] | a name that is both on a bridge of Docker and on a vxmesh network |
 //! | [`ports`] | published ports and names beside an engine's other networks; Swarm's services |
@@ -47,6 +48,7 @@ mod beside_bridge;
 mod beside_docker;
 mod beside_swarm;
 mod bridge_diagnoses;
+mod compose_rules;
 mod containerd;
 mod context;
 mod docker_user;

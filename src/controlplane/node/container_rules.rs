@@ -13,7 +13,7 @@ use vxmesh_datapath::wire::frame::protocol::TCP;
 use super::records::{self, EndpointRate};
 use super::rule_entries::{EndpointLabels, RulesKey};
 use super::rule_follower::{self, DepartedEndpoint, OwnRuleChange};
-use super::{ContainerIdentity, NodeState};
+use super::{ComposeContainer, ContainerIdentity, NodeState};
 use crate::cluster::entry::{EntryBody, EntryKey, Realm};
 use crate::tables::{EndpointBody, EndpointRecord, Id, Refusal};
 
@@ -65,6 +65,22 @@ impl NodeState {
         // Other hosts may have changed the rules of an endpoint that was gone already. Apply that to its container.
         self.pass_on_late_rules(now);
         Ok(())
+    }
+
+    /// Records that a local endpoint's container is one of Compose. Returns the rules that it inherits, with which the
+    /// caller must publish the endpoint in the same change.
+    pub fn inherit_compose_rules(
+        &mut self,
+        endpoint: &EndpointRecord,
+        told: &ComposeContainer<'_>,
+    ) -> Result<Vec<Rule>, Refusal> {
+        // The row would lose the rules that are still on their way. The endpoint stays closed until they are here.
+        if self.tables.awaits_rules(&Subject::Endpoint(endpoint.id)) && self.has_compose_row(told.id) {
+            return Ok(Vec::new());
+        }
+
+        let own = [self.container_rules(endpoint)?, self.policy_of(&endpoint.id).rules].concat();
+        self.record_compose_container(told, own)
     }
 
     /// Writes the cluster's entry for a changed local endpoint. A new one is published only if it can have its rules.
@@ -155,10 +171,11 @@ impl NodeState {
         let endpoints: Vec<Id> = self.entries_of(container).map(|(id, _)| id).collect();
 
         // A container without any endpoint gets a parked copy on the network that it has left.
-        if let Some(engine_id) = container.engine_id().map(str::to_owned)
-            && let Ok(parked) = self.parked_rules(&engine_id)
-        {
-            self.park_rules(now, &engine_id, endpoints.is_empty().then_some(network), &change.applied_to(parked));
+        if let Some(engine_id) = container.engine_id().map(str::to_owned) {
+            if let Ok(parked) = self.parked_rules(&engine_id) {
+                self.park_rules(now, &engine_id, endpoints.is_empty().then_some(network), &change.applied_to(parked));
+            }
+            self.change_compose_rules(&engine_id, change);
         }
 
         // Repeat the change on its source too, unless that is the only endpoint. Otherwise two endpoints with opposite

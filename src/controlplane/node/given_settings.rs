@@ -39,7 +39,7 @@ fn service_hash(name: &str) -> u64 {
     hash(&format!("service {name}"))
 }
 
-fn hash(text: &str) -> u64 {
+pub(super) fn hash(text: &str) -> u64 {
     let mut first = [0; 8];
     first.copy_from_slice(&Blake2s256::digest(text)[..8]);
     u64::from_be_bytes(first)

@@ -25,6 +25,10 @@
 //! | `container_rules` | publishes each endpoint with its container's own rules |
 //! | `first_rules` | lets other hosts wait for the rules of a new backend |
 //! | `parked_rules`, `parked_table` | the rules of an engine's stopped containers |
+//! | `compose_rules`, `compose_table` | the rules that a container of Compose inherits from those before it |
+//! | `kept_networks`, `kept_rules` | the same for networks; lists and removes all that is kept |
+//! | `allowlist` | what makes rules an allowlist |
+//! | `declared_rules` | which rules come from an engine's labels and options |
 //! | `orphans` | endpoints that a restore has left without their interfaces |
 //! | `default_route` | which of a container's networks has the default route |
 //! | [`health`] | when local backends are probed, and which state follows |
@@ -33,10 +37,14 @@
 //! | `given_settings` | what it got from its container's labels |
 
 mod allocation;
+mod allowlist;
 mod attachment;
 mod availability;
+mod compose_rules;
+mod compose_table;
 mod container_identity;
 mod container_rules;
+mod declared_rules;
 mod default_route;
 mod departure;
 mod edits;
@@ -46,6 +54,8 @@ mod endpoints;
 mod first_rules;
 mod given_settings;
 pub mod health;
+mod kept_networks;
+mod kept_rules;
 mod labelled_backends;
 mod network_edits;
 mod networks;
@@ -80,12 +90,16 @@ use vxmesh_datapath::core::peer_guard::TagLock;
 
 pub(crate) use self::allocation::lowest_address;
 pub use self::attachment::{Attachment, BridgePorts, EngineLabels, LabelledBackend, NamespaceId, NeighbourEffect};
+pub use self::compose_rules::ComposeContainer;
+pub use self::compose_table::{ComposeMember, ComposeRole, ComposeRow, ComposeTable};
 pub use self::container_identity::ContainerIdentity;
 pub use self::container_rules::EndpointPolicy;
+pub use self::declared_rules::{OPTION_LABEL_PREFIX, RULE_KEYS, bare_target, rule_spelling};
 pub use self::departure::LeaveAttempt;
 pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;
 pub use self::given_settings::GivenSettings;
+pub use self::kept_rules::KeptRules;
 pub use self::networks::NetworkUpdate;
 pub use self::parked_table::{ParkedContainer, ParkedTable};
 pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
@@ -120,6 +134,8 @@ pub struct NodeState {
     pub departed: BTreeMap<Id, DepartedEndpoint>,
     /// The rules of an engine's containers that have left a network.
     pub parked: ParkedTable,
+    /// Compose's containers, with the rules that their successors inherit.
+    pub compose: ComposeTable,
     /// Whether the daemon serves Docker. Automatic subnets then keep away from Swarm's.
     pub serves_docker: bool,
     /// Whether the data plane needs a new plan.
@@ -178,6 +194,8 @@ pub struct DirtyRecords {
     pub departed: BTreeSet<Id>,
     /// Containers whose [`ParkedTable::stored`] rows have changed.
     pub parked: BTreeSet<Id>,
+    /// Containers whose [`ComposeTable::row`]s have changed.
+    pub compose: BTreeSet<Id>,
 }
 
 /// An undo log: the old values of everything that a change has touched.
@@ -186,6 +204,7 @@ pub struct UndoLog {
     entries: ReplacedEntries,
     attachments: BTreeMap<Id, Option<Attachment>>,
     parked: BTreeMap<Id, Option<ParkedContainer>>,
+    compose: BTreeMap<Id, Option<ComposeRow>>,
     /// Foreign VTEPs by network.
     vteps: BTreeMap<Id, BTreeSet<IpAddr>>,
     /// The cluster's state before this host joined or left a cluster.
@@ -206,6 +225,7 @@ impl NodeState {
             attachments,
             departed: BTreeMap::new(),
             parked: ParkedTable::default(),
+            compose: ComposeTable::default(),
             serves_docker: false,
             stale: false,
             has_remote_endpoint_changes: false,

@@ -119,6 +119,7 @@ impl NodeState {
         self.check_not_removed()?;
         let network = self.tables.network(&id.to_string())?.clone();
         self.check_unused(now, &network)?;
+        self.keep_network_rules(now, &network)?;
         self.withdraw_network(now, id)?;
         Ok(network.name)
     }

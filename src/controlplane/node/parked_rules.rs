@@ -1,8 +1,8 @@
 //! Keeps the rules of an engine's container while it is stopped. `docker restart` gives the container a new endpoint,
 //! which would be open without them.
 //!
-//! They go by the engine's id, so no other container gets them. Only Docker tells when a stopped container is removed,
-//! so the oldest give way.
+//! They go by the engine's id, so no other container gets them from here: see `compose_rules`. Only Docker tells when
+//! a stopped container is removed, so the oldest give way.
 //!
 //! The rules are read from `parked_table`, which outlives the networks. Each network that a container has left also has
 //! a copy among its entries. States up to 0.6 have only those, and peers return them to a host that is restored from
@@ -154,7 +154,7 @@ impl NodeState {
     }
 
     /// The [`row_id`] of each container that has an endpoint on this node.
-    fn running_row_ids(&self) -> BTreeSet<Id> {
+    pub(super) fn running_row_ids(&self) -> BTreeSet<Id> {
         let endpoints = self.machine.endpoints_at(self.machine.me());
         endpoints.filter_map(|(.., body)| body.container.as_deref().map(row_id)).into_set()
     }
@@ -192,7 +192,8 @@ impl NodeState {
     fn write_parked(&mut self, now: Now, network: Id, engine_id: &str, rules: &[Rule]) {
         let [mut id, last] = parked_ids(engine_id);
         let old_keys = self.parked_keys(network, [id, last]);
-        let entries = split_into_entries(rules);
+        let pages = split_into_pages(rules.iter().map(Rule::to_string).into_set());
+        let entries = Vec::from_iter(pages.into_iter().map(|rules| ParkedRules { rules }));
         if entries == Vec::from_iter(old_keys.iter().filter_map(|key| self.read_parked(key))) {
             return;
         }
@@ -270,28 +271,28 @@ impl NodeState {
     }
 }
 
-/// The rules as text, in as many entries as they need.
-fn split_into_entries(rules: &[Rule]) -> Vec<ParkedRules> {
-    let mut entries = Vec::<ParkedRules>::new();
+/// Splits the texts of rules into lists that each fit in one entry.
+pub(super) fn split_into_pages(rules: BTreeSet<String>) -> Vec<Vec<String>> {
+    let mut pages = Vec::<Vec<String>>::new();
     let mut room = 0;
-    for text in rules.iter().map(Rule::to_string).into_set() {
+    for text in rules {
         // With postcard's length prefix.
         let stored_len = text.len() + 2;
         if room < stored_len {
-            entries.push(ParkedRules { rules: Vec::new() });
+            pages.push(Vec::new());
             room = PARKED_ENTRY_BYTES;
         }
 
         room -= stored_len;
-        if let Some(entry) = entries.last_mut() {
-            entry.rules.push(text);
+        if let Some(page) = pages.last_mut() {
+            page.push(text);
         }
     }
-    entries
+    pages
 }
 
 /// A container's key in the table.
-fn row_id(engine_id: &str) -> Id {
+pub(super) fn row_id(engine_id: &str) -> Id {
     parked_ids(engine_id)[0]
 }
 

@@ -74,8 +74,8 @@ impl NodeState {
     /// Whether this host itself has made one of these changes.
     pub fn has_made(&self, changes: &DirtyRecords) -> bool {
         let replica = self.machine.replica();
-        let has_local_records =
-            !changes.attachments.is_empty() || !changes.vteps.is_empty() || !changes.parked.is_empty();
+        let local_records = [&changes.attachments, &changes.vteps, &changes.parked, &changes.compose];
+        let has_local_records = local_records.iter().any(|ids| !ids.is_empty());
         let mut entries = changes.entries.iter().filter_map(|key| replica.entry(key));
         has_local_records || entries.any(|entry| entry.author == replica.me())
     }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use vxmesh_datapath::core::policy::{Action, Direction, HOST_WORD, Peer, Ports, Rule, RuleSet, Subject, Target};
 
 use super::NodeState;
+use super::allowlist::is_allowlist;
 use crate::compact::CollectBTree;
-use crate::tables::{COMPOSE_PROJECT_LABEL, EndpointRecord, Published, listed};
+use crate::tables::{EndpointRecord, Published, listed};
 
 const DIRECTION_VERBS: [(Direction, &str); 2] = [(Direction::Egress, "open"), (Direction::Ingress, "accept")];
 
@@ -169,28 +170,11 @@ impl NodeState {
                 ));
             }
 
-            notes.extend(self.note_on_compose_network(subject, old));
-
             if old.is_empty() && matches!(subject, Subject::Label(..)) && self.endpoints_obeying(subject).is_empty() {
                 notes.insert(format!("no container has the label {} yet", self.tables.subject_name(subject)));
             }
         }
         notes.into_iter().chain(self.opened_since(before)).collect()
-    }
-
-    /// Warns if a network of Compose has gained a rule, which its file does not bring back. `old` is sorted.
-    fn note_on_compose_network(&self, subject: &Subject, old: &[Rule]) -> Option<String> {
-        let Subject::Network(id) = subject else { return None };
-        let network =
-            self.tables.get_network(id).filter(|network| network.labels.contains_key(COMPOSE_PROJECT_LABEL))?;
-        let has_new_rule = self.tables.rules_of(subject).iter().any(|rule| old.binary_search(rule).is_err());
-        has_new_rule.then(|| {
-            format!(
-                "network {} loses these rules when Compose removes or recreates it: put them in the network's \
-                 driver_opts, or use an external network",
-                network.name
-            )
-        })
     }
 
     /// Returns a note for each way in which the rules have become more open since `before`: a subject has lost its last
@@ -263,8 +247,4 @@ impl NodeState {
 
 fn denies_any_name(rules: &[Rule]) -> bool {
     rules.iter().any(|rule| rule.denies_name() && !rule.dry_run)
-}
-
-fn is_allowlist(rules: &[Rule], direction: Direction) -> bool {
-    rules.iter().any(|rule| (rule.action, rule.direction, rule.dry_run) == (Action::Allow, direction, false))
 }

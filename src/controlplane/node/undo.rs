@@ -61,6 +61,9 @@ impl NodeState {
         for (id, row) in before.parked {
             self.put_parked(id, row);
         }
+        for (id, row) in before.compose {
+            self.put_compose_row(id, row);
+        }
         self.stale |= !before.vteps.is_empty();
         self.changes.vteps.extend(before.vteps.keys().cloned());
         self.tables.restore(before.vteps);

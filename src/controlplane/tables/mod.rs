@@ -81,7 +81,9 @@ pub use isolation::{ENCRYPTED_INGRESS_NETWORK, INGRESS_NETWORK};
 pub use labels::{BACKEND_OF_LABEL, EndpointLabels, SERVICE_LABEL};
 pub use limits::check_list_lengths;
 pub use name::{MAX_NAME_LEN, check_ifname, check_name, check_node_name};
-pub use network::{AddressAllocator, COMPOSE_PROJECT_LABEL, NetworkRecord, NewNetwork, PLACEHOLDER_LABEL};
+pub use network::{
+    AddressAllocator, COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL, NetworkRecord, NewNetwork, PLACEHOLDER_LABEL,
+};
 pub(crate) use network::{FIRST_VNI, MAX_NETWORK_SUBNETS};
 pub use network_option::{NetworkOption, check_options, parse_switch};
 pub(crate) use peer_names::PeerNames;

@@ -19,6 +19,8 @@ pub(crate) const FIRST_VNI: u32 = 4096;
 pub(crate) const MAX_NETWORK_SUBNETS: usize = 64;
 /// The label that Compose gives a project's networks and containers.
 pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
+/// Compose recreates a network or a container if this label differs from its file's hash.
+pub const COMPOSE_HASH_LABEL: &str = "com.docker.compose.config-hash";
 /// The label of a placeholder. Its value names the network that is used instead.
 pub const PLACEHOLDER_LABEL: &str = "vxmesh.placeholder-for";
 

@@ -1,6 +1,6 @@
 //! Rules as the API, the event log and `status` show them.
 
-use vxmesh_controlplane::node::NodeState;
+use vxmesh_controlplane::node::{KeptRules, NodeState};
 use vxmesh_controlplane::tables::{EndpointRecord, Tables, listed};
 use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::policy::{
@@ -16,7 +16,13 @@ pub(in crate::daemon) fn rule(subject: &str, id: RuleId, rule: &Rule) -> api::Po
     let id = id.to_string();
     let subject = subject.to_owned();
     let target = rule.target.to_string();
-    api::PolicyRule { id, subject, action, direction, target, dry_run }
+    api::PolicyRule { id, subject, action, direction, target, dry_run, kept: false }
+}
+
+/// Shows these `rules`, which are or were among `kept`.
+pub(in crate::daemon) fn kept_rules(kept: &KeptRules, rules: &[Rule]) -> Vec<api::PolicyRule> {
+    let digest = kept.subject.digest();
+    rules.iter().map(|it| api::PolicyRule { kept: true, ..rule(&kept.name, it.id(&digest), it) }).collect()
 }
 
 pub(in crate::daemon) fn rule_by_id(tables: &Tables, id: RuleId) -> Option<api::PolicyRule> {

@@ -25,6 +25,7 @@ impl Control {
         let (status, problems) = self.status_and_problems();
         let config_file = self.lock().config_file.as_ref().map(|file| file.path.display().to_string());
         let docker_notes = self.lock().docker_notes.clone();
+        let withheld_rule_notes = self.lock().node.withheld_rule_notes();
         let details = api::StatusDetails {
             status,
             uplink: Some(self.uplink_mode().to_string()),
@@ -41,6 +42,7 @@ impl Control {
                 .chain(self.edge.other_family_notes())
                 .chain(self.hidden_clients_note())
                 .chain(docker_notes)
+                .chain(withheld_rule_notes)
                 .collect(),
             confinement: privileges::in_force(),
             settings: self.settings_in_force(),

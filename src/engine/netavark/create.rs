@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::bail;
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::node::bare_target;
 use vxmesh_controlplane::tables::{NetworkOption, parse_switch};
 use vxmesh_datapath::core::policy::parse_targets;
 
@@ -12,7 +13,6 @@ use crate::api::{self, NetworkCreate};
 use crate::client::Client;
 use crate::engine::dual_stack;
 use crate::engine::podman::labels::network_rules;
-use crate::engine::settings::bare_target;
 
 /// Returns the network that Podman asks for. Another host may have created it.
 pub(super) fn provide(daemon: &Client, asked: &NetavarkNetwork) -> anyhow::Result<api::Network> {

@@ -264,7 +264,7 @@ pub(crate) fn is_called_through_socket() -> bool {
 
 pub(crate) fn network_rules(daemon: &Client, network: &str) -> anyhow::Result<Vec<api::PolicyRule>> {
     let subject = format!("network:{network}");
-    Ok(daemon.rules(Some(&subject))?.rules)
+    Ok(daemon.rules(Some(&subject))?.rules.into_iter().filter(|rule| !rule.kept).collect())
 }
 
 impl CallingPodman {

@@ -55,6 +55,8 @@ pub(crate) const FOLLOWED_POLICY: StoreTable = TableDefinition::new("followed_po
 pub(crate) const DEPARTED: StoreTable = TableDefinition::new("departed");
 /// [`ParkedContainer`](vxmesh_controlplane::node::ParkedContainer) by a hash of the container's id.
 pub(crate) const PARKED_RULES: StoreTable = TableDefinition::new("parked_rules");
+/// [`ComposeRow`](vxmesh_controlplane::node::ComposeRow) by a hash of the container's id.
+pub(crate) const COMPOSE_CONTAINERS: StoreTable = TableDefinition::new("compose_containers");
 /// The cluster's tag, and the hosts that `vxmesh cluster join` was given for it, under `hosts`.
 pub(crate) const JOIN_HOSTS: StoreTable = TableDefinition::new("join_hosts");
 /// The id of each service that has had a backend, by that id.
@@ -275,7 +277,9 @@ impl StoreTransaction<'_> {
         for table in [ENDPOINT_OWNERS, FOLLOWED_POLICY, DEPARTED, JOIN_HOSTS, SERVED_SERVICES, PARKED_RULES] {
             self.0.open_table(table).map_err(write_error)?;
         }
-        self.0.open_table(ENGINE_NETWORK_SETTINGS).map_err(write_error)?;
+        for table in [ENGINE_NETWORK_SETTINGS, COMPOSE_CONTAINERS] {
+            self.0.open_table(table).map_err(write_error)?;
+        }
         self.0.open_table(ENTRIES).map_err(write_error)?;
         Ok(())
     }

@@ -226,27 +226,6 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
 
     #[test]
     #[ignore = "tests/long runs it"]
-    fn only_a_rule_of_the_network_restricts_a_pre_start_step() {
-        need!(engines::can_run());
-        need!(engines::has_compose());
-        let [host, _] = &compose_hosts(&Underlay::new(), |_| {});
-        host.run("vxmesh network create shop --opt encrypted");
-        eventually(host, "docker network inspect shop");
-        let file = "{services: {web: {image: busybox, command: web, labels: {vxmesh.allow: 'db:6379'}, \
-            volumes: ['/run/shared:/shared'], \
-            pre_start: [{command: [sh, -c, 'ping -c 1 -w 5 192.0.2.254; echo $$? >/shared/status']}]}}, \
-            networks: {default: {name: shop, external: true}}}";
-        std::fs::write(host.file("/run/compose.yml"), file).unwrap();
-        let status_of_ping = "cd /run; docker compose up -d >&2; docker compose down >&2; cat shared/status";
-        assert_eq!(host.run(status_of_ping), "0", "the label now applies: correct the page");
-
-        host.run("vxmesh policy allow network:shop db:6379 example.com:443");
-
-        assert_eq!(host.run(status_of_ping), "1");
-    }
-
-    #[test]
-    #[ignore = "tests/long runs it"]
     fn five_updates_of_nginx_fail_no_request_on_one_host_or_on_two() {
         need!(engines::can_run());
         need!(engines::has_compose());

@@ -72,6 +72,8 @@ Examples:
   vxmesh policy deny --ingress db team=video"))]
     Deny(PolicyAddArgs),
     /// List rules
+    ///
+    /// The mode `kept` marks the rules that wait for Compose to bring back a network, or a container of this host.
     #[command(alias = "list")]
     #[command(after_help = "\
 Examples:
@@ -279,8 +281,13 @@ fn direction(is_ingress: bool) -> Direction {
 fn table(client: &Client, rules: &[api::PolicyRule]) -> String {
     let names = ContainerNames::of(client, rules.iter().filter_map(|rule| rule.subject.strip_prefix("container:")));
     let rows = rules.iter().map(|rule| {
-        let mode = if rule.dry_run { "dry-run" } else { "enforced" };
-        let subject = match rule.subject.strip_prefix("container:") {
+        let mode = match (rule.kept, rule.dry_run) {
+            (false, false) => "enforced",
+            (false, true) => "dry-run",
+            (true, false) => "kept",
+            (true, true) => "kept,dry-run",
+        };
+        let subject = match rule.subject.strip_prefix("container:").filter(|_| !rule.kept) {
             Some(endpoint) => format!("container:{}", names.name_with_host(endpoint)),
             None => rule.subject.clone(),
         };

@@ -672,24 +672,6 @@ fn a_late_rule_stays_if_it_arrives_while_an_earlier_one_is_stored() {
 }
 
 #[test]
-fn a_new_rule_for_a_network_of_compose_gets_a_warning() {
-    let ([mut host, _], network) = cluster();
-    let warns = |host: &mut NodeState, add: &[&str], remove: &[&str]| {
-        let before = host.rules_snapshot();
-        change(host, &Subject::Network(network), add, remove);
-        host.rule_difference(&before).concat().contains("driver_opts")
-    };
-    assert!(!warns(&mut host, &["deny private"], &[]));
-
-    let labels = [(crate::tables::COMPOSE_PROJECT_LABEL.to_owned(), "shop".to_owned())].into();
-    host.revise_network(NOW, &network, |record| record.labels = labels).unwrap();
-    host.update_tables(NOW);
-
-    assert!(warns(&mut host, &["deny internet"], &[]));
-    assert!(!warns(&mut host, &[], &["deny internet"]));
-}
-
-#[test]
 fn a_deny_of_a_subnet_warns_while_the_other_family_leads_around_it() {
     let ([mut host, _], red) = cluster();
     let warning =

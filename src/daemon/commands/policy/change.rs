@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::NodeState;
+use vxmesh_controlplane::node::{KeptRules, NodeState};
 use vxmesh_controlplane::tables::{Id, Refusal};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::policy::{
@@ -35,11 +35,25 @@ impl Control {
         Ok(state.node.find_subjects(self.now(), text)?)
     }
 
+    /// As [`Control::find_subjects`]. If nothing has the name, it may be that of rules which are kept for Compose.
+    pub(super) fn find_subjects_or_kept(&self, text: &str) -> Result<Vec<Subject>, Error> {
+        let found = self.find_subjects(text);
+        let node = &self.lock().node;
+        if !matches!(node.find_subjects(self.now(), text), Err(Refusal::NotFound(_))) {
+            return found;
+        }
+
+        let kept = node.kept_rules().into_iter().filter(|kept| kept.is_named(text));
+        let subjects: Vec<Subject> = kept.map(|kept| kept.subject).collect();
+        if subjects.is_empty() { found } else { Ok(subjects) }
+    }
+
     pub(in crate::daemon) fn change_policy(&self, change: &api::PolicyChange) -> Result<api::PolicyChanged, Error> {
         if !change.add.is_empty() {
             self.lock().node.check_can_add_rules()?;
         }
         let subjects = match &change.subject {
+            Some(text) if change.add.is_empty() => self.find_subjects_or_kept(text)?,
             Some(text) => self.find_subjects(text)?,
             None if change.add.is_empty() && !change.replace => Vec::new(),
             None => return Err(Error::invalid("rules need a subject: specify a container, service, network or label")),
@@ -78,7 +92,8 @@ impl Control {
 
     /// Whether a new container of an engine must wait until its id and its service are known.
     pub(crate) fn awaits_description(&self, network: &Id) -> bool {
-        self.lock().node.rules_depend_on_engine(network)
+        let node = &self.lock().node;
+        node.rules_depend_on_engine(network) || node.awaits_host_rules(*network)
     }
 }
 
@@ -95,9 +110,15 @@ fn apply(
     let mut report = api::PolicyChanged { notes: node.notes_on_rules(&add), ..Default::default() };
     report.warnings.extend(subjects.iter().flat_map(|subject| node.warnings_on_rules(subject, &add)).into_set());
 
+    let all_kept = node.kept_rules();
     // `removals` yields each of `subjects`, even with nothing to remove.
     for (subject, remove) in removals(node, now, subjects, change)? {
-        if !subjects.contains(&subject) {
+        if let Some(kept) = all_kept.iter().find(|kept| kept.subject == subject) {
+            let (removed, remaining): (Vec<Rule>, Vec<Rule>) =
+                kept.rules.iter().cloned().partition(|rule| change.replace || remove.contains(rule));
+            node.reduce_kept_rules(now, kept, &remaining);
+            report.removed.extend(policy_view::kept_rules(kept, &removed));
+        } else if !subjects.contains(&subject) {
             // The user has not named this subject, so it only loses rules: it is another endpoint of the same
             // container, or has a rule that was named by its id.
             node.change_rules(now, &subject, &[], &remove)?;
@@ -148,7 +169,8 @@ fn removals(node: &NodeState, now: Now, subjects: &[Subject], change: &api::Poli
         return Ok(removals);
     }
 
-    for (subject, rule) in rules_named_for_removal(node, subjects, change)? {
+    let kept = node.kept_rules();
+    for (subject, rule) in rules_named_for_removal(node, &kept, subjects, change)? {
         removals.entry(subject.clone()).or_default().push(rule.clone());
     }
     // A rule that one endpoint loses is also removed from the other endpoints of its container.
@@ -164,10 +186,11 @@ fn removals(node: &NodeState, now: Now, subjects: &[Subject], change: &api::Poli
 /// such as `db:80,443`. The rules of `subjects` are searched. Without subjects all rules are, but only by their ids.
 fn rules_named_for_removal<'a>(
     node: &'a NodeState,
+    kept: &'a [KeptRules],
     subjects: &[Subject],
     change: &api::PolicyChange,
 ) -> Result<Vec<SubjectRule<'a>>, Refusal> {
-    let by_id = rules_by_id(node, subjects);
+    let by_id = rules_by_id(node, kept, subjects);
     let mut found = Vec::new();
     let mut targets = Vec::new();
     for word in &change.remove {
@@ -210,13 +233,24 @@ fn rules_for_written_targets<'a>(
 }
 
 /// The rules of `subjects`, or all rules if there are no subjects.
-fn rules_by_id<'a>(node: &'a NodeState, subjects: &[Subject]) -> BTreeMap<String, SubjectRule<'a>> {
+fn rules_by_id<'a>(
+    node: &'a NodeState,
+    kept: &'a [KeptRules],
+    subjects: &[Subject],
+) -> BTreeMap<String, SubjectRule<'a>> {
     let mut by_id = BTreeMap::new();
     for (subject, set) in node.tables.rule_sets() {
         if subjects.is_empty() || subjects.contains(subject) {
             for (id, rule) in set.with_ids() {
                 by_id.insert(id.to_string(), (subject, rule));
             }
+        }
+    }
+
+    for KeptRules { subject, rules, .. } in kept {
+        if subjects.is_empty() || subjects.contains(subject) {
+            let digest = subject.digest();
+            by_id.extend(rules.iter().map(|rule| (rule.id(&digest).to_string(), (subject, rule))));
         }
     }
     by_id

@@ -30,7 +30,7 @@ use crate::host::error::Error;
 impl Control {
     /// Lists all rules, or those that hold for the filter's subject, by the subject's name.
     pub(in crate::daemon) fn policy(&self, filter: &api::PolicyFilter) -> Result<api::Policy, Error> {
-        let subjects = filter.subject.as_deref().map(|text| self.find_subjects(text)).transpose()?;
+        let subjects = filter.subject.as_deref().map(|text| self.find_subjects_or_kept(text)).transpose()?;
         let state = self.lock();
         let tables = &state.node.tables;
         let sets = match &subjects {
@@ -42,6 +42,11 @@ impl Control {
         for (subject, set) in &sets {
             let name = tables.subject_name(subject);
             rules.extend(set.with_ids().map(|(id, rule)| crate::daemon::shared::policy_view::rule(&name, id, rule)));
+        }
+        for kept in state.node.kept_rules() {
+            if filter.subject.as_ref().is_none_or(|text| kept.is_named(text)) {
+                rules.extend(crate::daemon::shared::policy_view::kept_rules(&kept, &kept.rules));
+            }
         }
         rules.order_by(|a, b| a.subject.cmp(&b.subject));
 

@@ -3,12 +3,15 @@
 //! They are one change, because the host at which a client enters may have to obey a backend's rules. If the backend
 //! were ready before them, that host would forward clients whom they refuse.
 
-use vxmesh_controlplane::node::{BridgePorts, EndpointPolicy, EngineLabels, GivenSettings, LabelledBackend, NodeState};
+use vxmesh_controlplane::node::{
+    BridgePorts, ComposeContainer, ComposeMember, EndpointPolicy, EngineLabels, GivenSettings, LabelledBackend,
+    NodeState,
+};
 use vxmesh_controlplane::tables::{EndpointRecord, Id, Refusal, ServiceMembership};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::limits::bandwidth::Bandwidth;
-use vxmesh_datapath::core::policy::{Labels, RuleSpec, Subject};
+use vxmesh_datapath::core::policy::{Labels, Rule, RuleSpec, Subject};
 
 use crate::daemon::Control;
 use crate::daemon::endpoints::attach::port_limits;
@@ -27,6 +30,15 @@ pub(crate) struct ContainerDescription {
     pub(crate) labels: ContainerLabels,
     /// The ports that the engine itself publishes.
     pub(crate) bridge_ports: Vec<BridgePorts>,
+    pub(crate) compose: Option<ComposeDescription>,
+}
+
+/// What decides which rules a container of Compose inherits, and which it passes on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ComposeDescription {
+    pub(crate) member: ComposeMember,
+    /// The rules among its labels, and among the options of all its networks.
+    pub(crate) declared: Vec<RuleSpec>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,9 +79,17 @@ enum LabelsOutcome {
     NoNewLabels,
 }
 
+impl ContainerDescription {
+    /// A rule may name the container itself, for its replicas, and the tables lack those names so far.
+    fn own_names(&self) -> Vec<String> {
+        [std::slice::from_ref(&self.name), &self.aliases].concat()
+    }
+}
+
 impl Control {
     /// Updates a local endpoint with what the engine has `told` of its container. Since the container's id is now
-    /// known, the endpoint also gets the rules that are kept under that id. Blocks.
+    /// known, the endpoint also gets the rules that are kept under that id, or for its place in a Compose project.
+    /// Blocks.
     ///
     /// Accepted labels let the endpoint's traffic pass. Refused ones pause it, and a paused backend is never ready.
     pub(crate) fn describe(&self, id: &Id, told: &ContainerDescription) -> Result<(), DescribeError> {
@@ -164,16 +184,25 @@ impl Control {
 
             let mut given = EndpointPolicy::default();
             if let Some(settings) = settings {
-                // A rule may name the container itself, for its replicas, and the tables lack those names so far.
-                let own_names = [std::slice::from_ref(&told.name), &told.aliases].concat();
-                given = mark_applied(&mut state.node, id, settings, &own_names)?;
+                given = mark_applied(&mut state.node, id, settings, &told.own_names())?;
             }
+            // Of two forms of a rule the later one stays, which must be the label's.
+            given.rules.splice(..0, inherit_rules(&mut state.node, self.now(), &known, told)?);
 
             if let Some((ContainerService::Labelled(_), _)) = told.service {
                 // The health checker must follow Docker's check, also if the endpoint's entry stays the same.
                 self.backends_changed.notify_one();
             }
             Ok(publish_described(&mut state.node, self.now(), known, told, given)?)
+        })
+    }
+
+    /// Records a stopped container of Compose, with this id and name, whose rules an earlier version has kept.
+    pub(crate) fn describe_stopped(&self, id: &str, name: &str, told: &ComposeDescription) -> Result<(), Error> {
+        self.change_nowait(|state| {
+            let declared = state.node.resolve_rules(&told.declared).unwrap_or_default();
+            let container = ComposeContainer { id, name, member: &told.member, declared };
+            Ok(state.node.record_stopped_compose_container(&container)?)
         })
     }
 
@@ -233,6 +262,24 @@ fn mark_applied(
         attachment.given = Some(GivenSettings::new(rules, None));
     });
     Ok(given)
+}
+
+/// Records a container of Compose, and returns the rules that it inherits. It does so only once.
+fn inherit_rules(
+    node: &mut NodeState,
+    now: Now,
+    endpoint: &EndpointRecord,
+    told: &ContainerDescription,
+) -> Result<Vec<Rule>, Refusal> {
+    let Some(ComposeDescription { member, declared }) = &told.compose else { return Ok(Vec::new()) };
+    // After a failure the host stays closed, which `status` says. That is no reason to keep the container paused.
+    if let Err(e) = node.return_host_rules(now, endpoint.network, member) {
+        tracing::warn!("cannot give the network of container {} its rules for the host back: {e}", told.name);
+    }
+
+    // Rules that cannot be resolved were not applied either.
+    let declared = node.resolve_rules_with_names(declared, &told.own_names()).unwrap_or_default();
+    node.inherit_compose_rules(endpoint, &ComposeContainer { id: &told.container, name: &told.name, member, declared })
 }
 
 /// Publishes `endpoint` with the names and the service that the engine has `told`, and with the `given` labels and

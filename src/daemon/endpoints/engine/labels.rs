@@ -6,7 +6,7 @@ use std::path::Path;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::{EngineLabels, Sandbox};
 use vxmesh_controlplane::tables::Id;
-use vxmesh_datapath::core::policy::Subject;
+use vxmesh_datapath::core::policy::{RuleSpec, Subject};
 
 use crate::daemon::Control;
 use crate::host::error::Error;
@@ -76,12 +76,45 @@ impl Control {
         })
     }
 
-    /// Drops the rules of a container that its engine has removed.
+    /// Drops the rules of a container that its engine has removed, except for those that its successor inherits.
     pub(crate) fn forget_container(&self, engine_id: &str) {
-        let has_rules = self.lock().node.has_parked_rules(engine_id);
-        if has_rules {
-            self.change_nowait(|state| state.node.park_rules(self.now(), engine_id, None, &[]));
+        let is_known = self.read_node(|node, _| node.has_parked_rules(engine_id) || node.has_compose_row(engine_id));
+        if is_known {
+            self.change_nowait(|state| {
+                state.node.park_rules(self.now(), engine_id, None, &[]);
+                state.node.note_container_removal(engine_id);
+            });
         }
+    }
+
+    /// Notes that the engine no longer lists these containers. They keep their own rules, since they may only be in
+    /// its other image store.
+    pub(crate) fn note_unlisted_containers(&self, engine_ids: &[String]) {
+        if !engine_ids.is_empty() {
+            self.change_nowait(|state| engine_ids.iter().for_each(|id| state.node.note_container_removal(id)));
+        }
+    }
+
+    /// Gives a new network the rules that are kept for the network `name` of a Compose project. Blocks.
+    pub(crate) fn return_network_rules(&self, network: Id, project: &str, name: &str) -> Result<(), Error> {
+        if !self.lock().node.has_kept_network_rules(project, name) {
+            return Ok(());
+        }
+        self.change(|state| Ok(state.node.return_network_rules(self.now(), network, project, name)?))
+    }
+
+    /// The rules that a backend of the service `name` obeys on `network`. Fails if some have not arrived.
+    pub(crate) fn rules_of_service(&self, network: &Id, name: &str) -> Result<Vec<RuleSpec>, String> {
+        let tables = &self.lock().node.tables;
+        let mut rules = Vec::new();
+        for service in tables.services_named(name).filter(|service| service.is_on(network)) {
+            let subject = Subject::Service(service.id);
+            if tables.awaits_rules(&subject) {
+                return Err(format!("the rules for service {name} have not reached this host yet"));
+            }
+            rules.extend(tables.rules_of(&subject).iter().map(RuleSpec::from));
+        }
+        Ok(rules)
     }
 
     /// Whether a network has rules, also if they have not arrived yet.

@@ -7,7 +7,9 @@ use std::sync::Mutex;
 use tokio::sync::watch;
 use vxmesh_controlplane::cluster::entry::{EntryKey, EntryVersion, NodeId, SignedEntry};
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::{self, Attachment, DepartedEndpoint, EndpointOwner, NodeState, ParkedContainer};
+use vxmesh_controlplane::node::{
+    self, Attachment, ComposeRow, DepartedEndpoint, EndpointOwner, NodeState, ParkedContainer,
+};
 use vxmesh_controlplane::tables::Id;
 
 use super::{ClusterRuntime, StoredIdentity};
@@ -75,6 +77,7 @@ impl Journal {
         self.changes.attachments.extend(changes.attachments);
         self.changes.vteps.extend(changes.vteps);
         self.changes.parked.extend(changes.parked);
+        self.changes.compose.extend(changes.compose);
         self.changes.departed.extend(changes.departed);
         self.changes.endpoint_owners.extend(changes.endpoint_owners);
     }
@@ -86,8 +89,9 @@ impl Journal {
 
     /// Whether [`Journal::take_batch`] has anything to write.
     pub(in crate::daemon) fn has_unwritten(&self) -> bool {
-        let node::DirtyRecords { entries, attachments, vteps, endpoint_owners, departed, parked } = &self.changes;
-        let by_id = [attachments, vteps, endpoint_owners, departed, parked, &self.served];
+        let node::DirtyRecords { entries, attachments, vteps, endpoint_owners, departed, parked, compose } =
+            &self.changes;
+        let by_id = [attachments, vteps, endpoint_owners, departed, parked, compose, &self.served];
         self.rewrite_all || !entries.is_empty() || by_id.iter().any(|ids| !ids.is_empty())
     }
 
@@ -149,6 +153,7 @@ impl Journal {
             attachments: batch.attachments.into_iter().map(|(id, _)| id).into_set(),
             departed: batch.departed.into_iter().map(|(id, _)| id).into_set(),
             parked: batch.parked.into_iter().map(|(id, _)| id).into_set(),
+            compose: batch.compose.into_iter().map(|(id, _)| id).into_set(),
             vteps: batch.vteps.into_iter().map(|(id, _)| id).into_set(),
             endpoint_owners: batch.endpoint_owners.into_iter().map(|(id, _)| id).into_set(),
         });
@@ -188,6 +193,7 @@ impl Journal {
             // Former endpoints of this host whose containers may come back.
             departed: changes.departed.into_iter().map(|id| (id, node.departed.get(&id).cloned())).collect(),
             parked: changes.parked.into_iter().map(|id| (id, node.parked.stored(&id).cloned())).collect(),
+            compose: changes.compose.into_iter().map(|id| (id, node.compose.row(&id).cloned())).collect(),
             // For each network, the VTEPs that were added by hand.
             vteps: changes.vteps.into_iter().map(|id| (id, node.tables.foreign(&id))).collect(),
             endpoint_owners: changes.endpoint_owners.into_iter().map(|id| (id, node.endpoint_owners.of(&id))).collect(),
@@ -211,6 +217,7 @@ pub(in crate::daemon) struct JournalBatch {
     attachments: Vec<(Id, Option<Attachment>)>,
     departed: Vec<(Id, Option<DepartedEndpoint>)>,
     parked: Vec<(Id, Option<ParkedContainer>)>,
+    compose: Vec<(Id, Option<ComposeRow>)>,
     vteps: Vec<(Id, BTreeSet<IpAddr>)>,
     endpoint_owners: Vec<(Id, Vec<EndpointOwner>)>,
     served: Vec<(Id, bool)>,
@@ -227,6 +234,7 @@ impl JournalBatch {
             && self.entries.is_empty()
             && self.served.is_empty()
             && self.parked.is_empty()
+            && self.compose.is_empty()
             && records == 0
     }
 
@@ -252,6 +260,9 @@ impl JournalBatch {
         }
         for (id, parked) in &self.parked {
             changes.set(store::PARKED_RULES, id, parked.as_ref())?;
+        }
+        for (id, row) in &self.compose {
+            changes.set(store::COMPOSE_CONTAINERS, id, row.as_ref())?;
         }
         for (network, vteps) in &self.vteps {
             changes.set(store::VTEPS, network, Some(vteps).filter(|vteps| !vteps.is_empty()))?;

@@ -336,6 +336,7 @@ impl DaemonShared {
         // Former endpoints of this host whose containers may come back.
         node.departed = store.all(store::DEPARTED)?.into_iter().map(|(_, record)| record).into_map();
         node.parked.restore(store.all(store::PARKED_RULES)?.into_iter().map(|(_, record)| record));
+        node.compose.restore(store.all(store::COMPOSE_CONTAINERS)?.into_iter().map(|(_, record)| record));
         node.endpoint_owners.restore(store.all(store::ENDPOINT_OWNERS)?.into_iter().map(|(_, record)| record));
         let engine_ports = if options.docker.is_some() { EnginePorts::load(&store)? } else { EnginePorts::default() };
         let served = store.all(store::SERVED_SERVICES)?.into_iter().map(|(_, id): (_, Id)| id).into_set();

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use vxmesh_controlplane::tables::SERVICE_LABEL;
 
 use crate::engine::declared::{self, ReportedContainer};
-use crate::engine::docker::containers::inspect::{ContainerInspect, SERVICE_ID_LABEL, is_one_off};
+use crate::engine::docker::containers::compose::is_auxiliary;
+use crate::engine::docker::containers::inspect::{ContainerInspect, SERVICE_ID_LABEL};
 use crate::engine::docker::ids;
 use crate::engine::docker::state::DockerDriver;
 use crate::engine::settings;
@@ -29,8 +30,8 @@ impl ContainerInspect {
         if self.config.labels.contains_key(SERVICE_ID_LABEL) {
             labels.retain(|key, _| !settings::is_balancing_label(key));
         }
-        // The user cannot keep a service's labels from `compose run`.
-        if is_one_off(&self.config.labels) {
+        // The user cannot keep a service's labels from `compose run`, or from a hook.
+        if is_auxiliary(&self.config.labels) {
             labels.remove(SERVICE_LABEL);
         }
         labels

@@ -1,16 +1,21 @@
 //! Tells the cluster a container's names, service, health and labels.
 
+use vxmesh_controlplane::node::ComposeMember;
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::limits::abridge::abridge;
 
-use super::inspect::DockerEndpointSettings;
+use super::compose::compose_member;
+use super::inspect::{ContainerInspect, DockerEndpointSettings};
 use super::labels::{ServiceLabel, service_label};
-use super::tracker::{DescribedContainer, DescriptionOutcome};
-use crate::daemon::endpoints::engine::description::{ContainerDescription, ContainerService, DescribeError};
+use super::tracker::{DescribedContainer, DescriptionOutcome, ServiceContainer, TrackerInput};
+use crate::daemon::endpoints::engine::description::{
+    ComposeDescription, ContainerDescription, ContainerService, DescribeError,
+};
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::engine::docker::ids::{self, ContainerId};
 use crate::engine::docker::paths;
 use crate::engine::docker::state::DockerDriver;
+use crate::engine::settings::{EngineSettings, SettingSource, pairs};
 use crate::host::error::Error;
 use crate::host::thread_pools::blocking;
 
@@ -79,6 +84,7 @@ impl DockerDriver {
             service: service.map(|service| (service, self.backend_health(described, &endpoint))),
             labels,
             bridge_ports: container.bridge_ports(),
+            compose: compose_description(&container, described.service_container.as_deref()),
         };
 
         let control = self.control.clone();
@@ -95,6 +101,26 @@ impl DockerDriver {
         }
     }
 
+    /// Describes those of the `stopped` containers with rules that are Compose's, and have last run under an earlier
+    /// version. Otherwise their rules would go with them at the next `compose up`.
+    pub(crate) fn describe_stopped_replicas(&self, stopped: &[ContainerId]) {
+        let is_unrecorded = |id: &&ContainerId| {
+            self.control.read_node(|node, _| node.has_parked_rules(id) && !node.has_compose_row(id))
+        };
+        for id in stopped.iter().filter(is_unrecorded) {
+            let known = self.containers().record(id).and_then(|it| Some((it.last_seen.clone()?, it.is_inspected)));
+            let Some((container, is_inspected)) = known else { continue };
+            let Some(told) = compose_description(&container, None) else { continue };
+
+            // A list lacks the options, whose rules would count as given by command.
+            if !is_inspected {
+                self.tell(TrackerInput::Incomplete(id.clone()));
+            } else if let Err(e) = self.control.describe_stopped(id, container.name(), &told) {
+                tracing::debug!("cannot keep the rules of container {} for its successor: {e}", container.name());
+            }
+        }
+    }
+
     /// Keeps new connections from a container that has got a stop signal.
     pub(super) async fn drain_container(&self, id: &ContainerId) {
         let control = self.control.clone();
@@ -106,6 +132,30 @@ impl DockerDriver {
             );
         }
     }
+}
+
+/// A container's place in its Compose project, if it has one, and the rules that it must not pass on.
+fn compose_description(
+    container: &ContainerInspect,
+    service_container: Option<&ServiceContainer>,
+) -> Option<ComposeDescription> {
+    let mut member = compose_member(&container.config.labels)?;
+
+    // A hook inherits as its service's container does. Without that one's volumes it may be a stranger, so it does not
+    // get the directory, on which `host` rules depend.
+    if let Some(found) = service_container
+        && let Some(replica) = compose_member(&found.described.container.config.labels)
+    {
+        let working_dir = if found.shares_volumes { replica.working_dir } else { String::new() };
+        member = ComposeMember { number: replica.number, working_dir, ..member };
+    }
+
+    let rules_among = |source, map| EngineSettings::parse(source, pairs(map)).unwrap_or_default().rules;
+    let mut declared = rules_among(SettingSource::Label, &container.config.labels);
+    for joined in container.network_settings.networks.values() {
+        declared.extend(rules_among(SettingSource::Option, &joined.driver_opts));
+    }
+    Some(ComposeDescription { member, declared })
 }
 
 /// Logs why the container `name` cannot be described, and returns that as a problem.

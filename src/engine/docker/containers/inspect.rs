@@ -16,6 +16,7 @@ use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
 use vxmesh_controlplane::node::BridgePorts;
 use vxmesh_controlplane::tables::{COMPOSE_PROJECT_LABEL, Protocol, SERVICE_LABEL, check_service_name};
 
+use super::compose::{COMPOSE_SERVICE_LABEL, is_auxiliary};
 use crate::client::encode;
 use crate::engine::containers::nullable;
 use crate::engine::docker::ids::{self, ContainerId, DockerNetworkId};
@@ -31,9 +32,6 @@ pub(crate) const RESTART_PROMISE: &str = "vxmesh will start it again";
 const DEFAULT_HEALTH_RETRIES: i64 = 3;
 /// The label with the id of a container's Swarm service.
 pub(crate) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
-/// "True" on the containers of `compose run`.
-pub(crate) const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
-const COMPOSE_SERVICE_LABEL: &str = "com.docker.compose.service";
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -141,6 +139,8 @@ pub(crate) struct ContainerHostConfig {
     pub(crate) extra_hosts: Option<Vec<String>>,
     pub(crate) dns: Option<Vec<String>>,
     pub(crate) network_mode: String,
+    /// The containers of `--volumes-from`.
+    pub(crate) volumes_from: Option<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -198,14 +198,9 @@ fn unix_nanos<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>,
     Ok(time.and_then(|time| time.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()))
 }
 
-pub(crate) fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
-    labels.get(COMPOSE_ONE_OFF_LABEL).is_some_and(|value| value == "True")
-}
-
-/// The service that a container with these labels asks to join. `compose run` starts a shell or a migration with the
-/// labels of the server, and a task of Swarm has a service already.
+/// The service that a container with these labels asks to join. A task of Swarm has a service already.
 pub(crate) fn service_of_label(labels: &BTreeMap<String, String>) -> Option<&String> {
-    let may_join = !is_one_off(labels) && !labels.contains_key(SERVICE_ID_LABEL);
+    let may_join = !is_auxiliary(labels) && !labels.contains_key(SERVICE_ID_LABEL);
     labels.get(SERVICE_LABEL).filter(|name| may_join && check_service_name(name).is_ok())
 }
 

@@ -1,11 +1,14 @@
 //! Decides which of a container's labels count. Docker has started the container by then, so a wrong label cannot be
 //! refused: the container stays paused, and `status` says why.
 
+use std::collections::BTreeMap;
+
 use vxmesh_controlplane::tables::{BACKEND_OF_LABEL, Id, SERVICE_LABEL};
 use vxmesh_datapath::core::limits::abridge::abridge;
+use vxmesh_datapath::core::policy::RuleSpec;
 
 use super::inspect::service_of_label;
-use super::tracker::{DescribedContainer, ImageLabels};
+use super::tracker::{DescribedContainer, ImageLabels, ServiceContainer};
 use crate::daemon::endpoints::engine::description::ContainerLabels;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::engine::docker::state::DockerDriver;
@@ -73,7 +76,15 @@ impl DockerDriver {
             problem = Some(codes::label_of_image(name, abridge(&key)));
         }
 
-        let EngineSettings { rules, rate } = EngineSettings::read(SettingSource::Label, pairs(&accepted))?;
+        // A hook obeys all that its service's container does. Its labels come last, so no dry run replaces their rules.
+        let mut rules = Vec::new();
+        if let Some(found) = &described.service_container {
+            take_service_labels(&mut accepted, &described.image, self.labels_for_hook(found, network)?);
+            rules = self.service_rules_for_hook(found, network)?;
+        }
+        let EngineSettings { rules: of_labels, rate } = EngineSettings::read(SettingSource::Label, pairs(&accepted))?;
+        rules.extend(of_labels);
+
         accepted.remove(BACKEND_OF_LABEL);
         match service {
             ServiceLabel::Unused => {}
@@ -97,6 +108,34 @@ impl DockerDriver {
         Ok((ContainerLabels::Accepted { labels, rules, rate }, problem))
     }
 
+    /// The labels that count for the container for which a hook runs, without Compose's own and that of a service.
+    fn labels_for_hook(&self, found: &ServiceContainer, network: &Id) -> Result<BTreeMap<String, String>, String> {
+        let mut labels = found.described.container.config.labels.clone();
+        labels.retain(|key, _| !key.starts_with("com.docker.") && key != SERVICE_LABEL);
+        for key in self.widening_labels_of_image(&found.described, network)? {
+            labels.remove(&key);
+        }
+
+        if !found.shares_volumes && labels.iter().any(|(key, value)| self.widens_access(key, value, network)) {
+            return Err(format!(
+                "it has the labels of a Compose hook, but not the volumes of {}, so it cannot get that container's \
+                 access: remove the label com.docker.compose.hook",
+                found.described.container.name()
+            ));
+        }
+        Ok(labels)
+    }
+
+    /// The rules of the service of vxmesh that the container for which a hook runs will join. The hook itself does not.
+    fn service_rules_for_hook(&self, found: &ServiceContainer, network: &Id) -> Result<Vec<RuleSpec>, String> {
+        match service_label(&found.described)? {
+            ServiceLabel::Joins(service) | ServiceLabel::ImageRemoved(service) => {
+                self.control.rules_of_service(network, &service)
+            }
+            ServiceLabel::Unused | ServiceLabel::OfImage => Ok(Vec::new()),
+        }
+    }
+
     /// The keys of the `allow` labels that come from a container's image and would widen its access. Fails if it has
     /// such a label and the image cannot be read, since the label may then be the image's.
     fn widening_labels_of_image(&self, described: &DescribedContainer, network: &Id) -> Result<Vec<String>, String> {
@@ -118,5 +157,17 @@ impl DockerDriver {
     /// Whether a label allows something that may be closed otherwise: the host, or what a network's rules close.
     fn widens_access(&self, key: &str, value: &str, network: &Id) -> bool {
         labels::is_allow(key) && (labels::opens_host(value) || self.control.network_has_rules(network))
+    }
+}
+
+/// Adds the labels `of_service` to a hook's. Only a setting that the user has given the hook itself stays: one from its
+/// `image`, such as `vxmesh.allow=any`, must not replace the service's.
+fn take_service_labels(hook: &mut BTreeMap<String, String>, image: &ImageLabels, of_service: BTreeMap<String, String>) {
+    for (key, value) in of_service {
+        let is_setting = hook.contains_key(&key) && SettingSource::Label.setting(&key).is_some();
+        let is_own = is_setting && matches!(image, ImageLabels::Inherited(keys) if !keys.contains(&key));
+        if !is_own {
+            hook.insert(key, value);
+        }
     }
 }

@@ -5,6 +5,7 @@
 //! | [`tracker`] | owns one record for each container, and decides what to ask and to write, without I/O |
 //! | [`follow`] | feeds the tracker with dockerd's events, and performs its actions |
 //! | [`events`], [`list`], [`inspect`] | read dockerd's events, its lists of containers, and its description of one |
+//! | [`compose`] | a container's place in a Compose project |
 //! | `describe` | tells the cluster a container's names, service and labels |
 //! | `labels`, `backend_health` | decide which labels count; a container's state as a backend |
 //! | `names` | tells the resolver the order of a container's networks, and its names on Docker's own |
@@ -13,6 +14,7 @@
 //! | [`revive`] | restarts containers that dockerd has given up |
 
 mod backend_health;
+pub(super) mod compose;
 mod describe;
 pub(super) mod events;
 pub(super) mod follow;

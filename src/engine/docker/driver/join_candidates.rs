@@ -1,5 +1,5 @@
 //! Foresees whether the container that joins a network may be *restricted*: it has rules, a rate or a service among its
-//! labels, or rules from an earlier run.
+//! labels, or rules from an earlier run, or it is an [heir](super::heirs) of Compose.
 //!
 //! Join names no container, and dockerd describes one only when its process runs. On the networks of such containers,
 //! Join therefore pauses each new endpoint until it is described, and gives it no bridge, unless
@@ -31,9 +31,8 @@ pub(crate) async fn follow_parked_rules(docker: Arc<DockerDriver>) {
     let mut job = docker.control.supervisor.runner(PARKED_RULES_JOB);
     loop {
         job.run(async {
-            if let Some(stopped) = docker.stopped_with_rules() {
-                docker.tell(TrackerInput::StoppedWithRules(stopped.into_iter().into_set()));
-            }
+            docker.note_unlisted_containers();
+            docker.describe_stopped_replicas(&docker.update_stopped_with_rules().unwrap_or_default());
             Ok::<(), DockerApiError>(())
         })
         .await;
@@ -51,8 +50,11 @@ impl DockerDriver {
     /// Whether a restricted container may be the next to join a network, whose `id` and `name` are Docker's. True if
     /// dockerd fails to say. While it is starting and cannot be asked, the stored networks decide. Blocks.
     pub(crate) fn expects_restricted_container(&self, id: &DockerNetworkId, name: &str, has_bridge: bool) -> bool {
-        self.list_unknown_containers();
-        let needs_full_list = self.containers().needs_full_list_for_join();
+        let has_compose_rules = self.control.read_node(|node, _| node.compose.has_rules());
+        if self.list_unknown_containers().is_err() && has_compose_rules {
+            return true;
+        }
+        let needs_full_list = self.containers().needs_full_list_for_join(has_compose_rules);
         if needs_full_list && self.list_for_join(ContainerSelection::All).is_err() {
             return true;
         }
@@ -61,18 +63,20 @@ impl DockerDriver {
         if !has_all_containers {
             return self.containers().expects_restricted_container(id, name);
         }
-        self.expects_labels(id, name) || self.expects_parked_rules(id, name, has_bridge)
+        let Some(stopped) = self.update_stopped_with_rules() else { return true };
+        self.expects_labels(id, name) || self.expects_parked_rules(stopped, id, name, has_bridge)
     }
 
-    /// Gives the tracker the containers whose creation it may not have heard of: the event can be late or lost. If
-    /// dockerd fails to list them, the events must do. Blocks.
-    fn list_unknown_containers(&self) {
+    /// Gives the tracker the containers whose creation it may not have heard of: the event can be late or lost.
+    /// Blocks.
+    fn list_unknown_containers(&self) -> Result<(), DockerApiError> {
         let unlisted = {
             let containers = self.containers();
             containers.is_connected().then(|| containers.unlisted_containers())
         };
-        if let Some(Err(DockerApiError::Refused(..))) = unlisted.map(|selection| self.list_for_join(selection)) {
-            _ = self.list_for_join(ContainerSelection::NeverStarted);
+        match unlisted.map(|selection| self.list_for_join(selection)) {
+            Some(Err(DockerApiError::Refused(..))) => self.list_for_join(ContainerSelection::NeverStarted).map(drop),
+            listed => listed.transpose().map(drop),
         }
     }
 
@@ -84,10 +88,15 @@ impl DockerDriver {
         listed.iter().any(|container| lists_network(&container.next_networks(), id, name))
     }
 
-    /// Whether the next container on a network may be a stopped one that has rules. Rules that are left of removed
+    /// Whether the next container on a network is one of the `stopped` ones with rules. Rules that are left of removed
     /// containers or of Podman's must not cost new containers Docker's bridge. Blocks.
-    fn expects_parked_rules(&self, id: &DockerNetworkId, name: &str, has_bridge: bool) -> bool {
-        let Some(stopped) = self.stopped_with_rules() else { return true };
+    fn expects_parked_rules(
+        &self,
+        stopped: Vec<ContainerId>,
+        id: &DockerNetworkId,
+        name: &str,
+        has_bridge: bool,
+    ) -> bool {
         if stopped.is_empty() {
             return false;
         }
@@ -132,14 +141,23 @@ impl DockerDriver {
         Ok(listed)
     }
 
-    /// The ids of dockerd's containers that have rules and no endpoint. `None` until dockerd has listed its containers.
+    /// Tells the tracker the result of [`DockerDriver::stopped_with_rules`], and returns it. Join does so too, because
+    /// the host may crash before an heir is described.
+    fn update_stopped_with_rules(&self) -> Option<Vec<ContainerId>> {
+        let stopped = self.stopped_with_rules()?;
+        self.tell(TrackerInput::StoppedWithRules(stopped.iter().cloned().into_set()));
+        Some(stopped)
+    }
+
+    /// The ids of dockerd's containers that have rules and no endpoint, and of the heirs. `None` until dockerd has
+    /// listed its containers.
     fn stopped_with_rules(&self) -> Option<Vec<ContainerId>> {
         let all = {
             let containers = self.containers();
             containers.has_all_containers().then(|| containers.records().map(|(id, _)| id.to_string()).into_set())?
         };
         let stopped = self.control.read_node(|node, _| node.stopped_with_rules(&all));
-        Some(stopped.into_iter().map(ContainerId::new).collect())
+        Some(stopped.into_iter().map(ContainerId::new).chain(self.heirs()).collect())
     }
 }
 

@@ -10,12 +10,14 @@
 //! | `bridge` | decides who gets Docker's bridge |
 //! | `macvlan` | makes vxmesh the gateway beside macvlan and ipvlan, where a bridge would have been |
 //! | `join_candidates` | foresees whether a container with rules may be the one that joins |
+//! | `heirs` | foresees which new containers of Compose will inherit rules |
 //! | `plain_containers` | recognizes containers without rules at Join, so that they keep Docker's bridge |
 //!
 //! dockerd holds locks during many of these calls, and answers no inspection of the container meanwhile. A handler
 //! therefore asks dockerd only for lists and networks, which need none of these locks.
 
 pub(super) mod bridge;
+mod heirs;
 pub(super) mod ipam;
 pub(super) mod join_candidates;
 pub(super) mod macvlan;

@@ -1,9 +1,11 @@
 //! Keeps one container's label from taking Docker's bridge from its neighbours.
 //!
-//! A *plain* container has no settings and no service among its labels, no stored rules, and no rules from its other
-//! networks. Join names no container, so by default [`super::join_candidates`] treats each as if it were the one with
-//! the label. But since Docker 28, the container's process is in its namespace before Join, and its cgroup has the id.
-//! A container that is known to be plain is the exception. In any doubt the default applies.
+//! A *plain* container has no settings and no service among its labels, no stored or inherited rules, and none from
+//! its other networks.
+//!
+//! Join names no container, so by default [`super::join_candidates`] treats each as if it were the one with the label.
+//! But since Docker 28, the container's process is in its namespace before Join, and its cgroup has the id. A container
+//! that is known to be plain is the exception. In any doubt the default applies.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -56,6 +58,10 @@ impl DockerDriver {
             (None, Some(inspected)) => inspected.clone(),
             _ => return false,
         };
+        // Only that list may have told the tracker of the container's labels.
+        if self.heirs().contains(id) {
+            return false;
+        }
 
         // Its other networks may join later, and bring rules: their own, or those of a `driver-opt`. Only an inspection
         // shows these options, and dockerd answers none during Join.

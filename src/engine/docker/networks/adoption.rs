@@ -21,12 +21,12 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tokio::runtime::Handle;
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::{AddressAllocator, COMPOSE_PROJECT_LABEL, Id, NetworkRecord, PLACEHOLDER_LABEL};
+use vxmesh_controlplane::tables::{
+    AddressAllocator, COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL, Id, NetworkRecord, PLACEHOLDER_LABEL,
+};
 use vxmesh_datapath::core::ipam::overlap;
 
-use super::network_list::{
-    COMPOSE_HASH_LABEL, MUST_MATCH_LABEL, NetworkListItem, is_provisional, list_networks, named_subnets,
-};
+use super::network_list::{MUST_MATCH_LABEL, NetworkListItem, is_provisional, list_networks, named_subnets};
 use super::network_settings::{NetworkSettings, already_exists, escapes_rules, has_subnet};
 use crate::engine::docker::ids::{self, DockerNetworkId};
 use crate::engine::docker::state::DockerDriver;
@@ -228,11 +228,19 @@ impl DockerDriver {
                 if new.labels.contains_key(MUST_MATCH_LABEL) {
                     self.check_no_conflict(new, Some(&own))?;
                 }
+                self.return_kept_rules(own.id, new)?;
                 Ok(Some(NetworkRecord { name: new.name.clone(), ..own }))
             }
             NetworkBinding::Borrowing(own) => self.check_no_conflict(new, own.as_ref()).map(|()| None),
             NetworkBinding::Removed => Ok(None),
         }
+    }
+
+    /// Gives the record `id` of a `new` network of Compose the rules that commands had given to its predecessor. That
+    /// must come before its name, and before its first container. Blocks.
+    pub(crate) fn return_kept_rules(&self, id: Id, new: &NetworkListItem) -> Result<(), Error> {
+        let Some(project) = new.labels.get(COMPOSE_PROJECT_LABEL) else { return Ok(()) };
+        self.control.return_network_rules(id, project, &new.name)
     }
 
     /// Fails if a network that is not adopted has the name of a different one, or another one's subnet.

@@ -10,10 +10,11 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::node::OPTION_LABEL_PREFIX;
 use vxmesh_controlplane::tables::NetworkRecord;
 
 use super::network_settings::NetworkSettings;
-use super::options::{self, OPTION_LABEL_PREFIX};
+use super::options;
 use crate::engine::containers::nullable;
 use crate::engine::docker::api::{DockerApi, DockerApiError};
 use crate::engine::docker::driver::messages::DriverNetworkRequest;
@@ -27,8 +28,6 @@ const NAMESAKE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The subnets that the user has chosen, which dockerd lists like automatic ones. A record has this label only until it
 /// gets its name.
 pub(crate) const NAMED_SUBNETS_LABEL: &str = "vxmesh.named-subnets";
-/// Compose recreates a network if this label differs from its file's hash.
-pub(crate) const COMPOSE_HASH_LABEL: &str = "com.docker.compose.config-hash";
 /// The context gives this label to a network of Compose that it would refuse. No container starts while the conflict
 /// lasts.
 pub(crate) const MUST_MATCH_LABEL: &str = "vxmesh.must-match";

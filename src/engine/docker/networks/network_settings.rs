@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::NodeState;
+use vxmesh_controlplane::node::{NodeState, rule_spelling};
 use vxmesh_controlplane::tables::{AddressAllocator, NetworkOption, NetworkRecord};
 use vxmesh_datapath::core::ipam::overlap;
 use vxmesh_datapath::core::policy::{Rule, Subject};
 
 use super::options;
-use crate::engine::settings::{EngineSettings, SettingSource, bare_target, pairs};
 
 /// A network without Swarm, as its user has described it. It is stored, so a new field needs a default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +80,7 @@ impl NetworkSettings {
 
         let wanted = rule_texts(&node.resolve_rules(&rules).ok()?);
         let in_force = rule_texts(node.tables.rules_of(&Subject::Network(older.id)));
-        let declared = declared_rules(node, older);
+        let declared = node.declared_rules(older);
         // What `vxmesh policy` has added or removed is no difference, and neither is a file that has caught up with it.
         if let Some(added) = wanted.difference(&declared).find(|rule| !in_force.contains(*rule)) {
             return Some(format!("does not have the rule \"{added}\""));
@@ -133,21 +132,13 @@ pub(crate) fn escapes_rules(node: &NodeState, newer: &NetworkRecord, older: &Net
     let subject = Subject::Network(older.id);
     let enforced = rule_texts(node.tables.rules_of(&subject).iter().filter(|rule| !rule.dry_run));
     let of_newer = rule_texts(node.tables.rules_of(&Subject::Network(newer.id)));
-    let from_creation_options = declared_rules(node, older);
+    let from_creation_options = node.declared_rules(older);
     let mut added_by_command = enforced.difference(&from_creation_options);
     node.tables.awaits_rules(&subject) || added_by_command.any(|rule| !of_newer.contains(rule))
 }
 
-/// The rules among the options with which Docker has created a network.
-fn declared_rules(node: &NodeState, network: &NetworkRecord) -> BTreeSet<String> {
-    let stored = pairs(&network.labels).filter_map(|(label, value)| Some((options::option_of_label(label)?, value)));
-    let specs = EngineSettings::parse(SettingSource::Option, stored).unwrap_or_default().rules;
-    rule_texts(&node.resolve_rules(&specs).unwrap_or_default())
-}
-
-/// The rules as a user writes them. Whether a name is resolved as a network's depends on what exists at the time.
 fn rule_texts<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> BTreeSet<String> {
-    rules.into_iter().map(|rule| Vec::from_iter(rule.to_string().split(' ').map(bare_target)).join(" ")).into_set()
+    rules.into_iter().map(rule_spelling).into_set()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use vxmesh_controlplane::node::OPTION_LABEL_PREFIX;
 use vxmesh_controlplane::tables::{NetworkRecord, Refusal, check_options};
 use vxmesh_datapath::core::policy::RuleSpec;
 use vxmesh_datapath::wire::vxlan::Vni;
@@ -57,10 +58,6 @@ pub(crate) fn offered_id(options: &BTreeMap<String, String>) -> Option<&str> {
 pub(crate) fn is_only_in_docker(key: &str) -> bool {
     key.starts_with(BRIDGE_OPTION_PREFIX) || key == ENABLE_IPV6_OPTION || SettingSource::Option.setting(key).is_some()
 }
-
-/// The prefix of labels that carry rules and ignored options to other hosts: Compose refuses a network whose options
-/// differ from its file.
-pub(crate) const OPTION_LABEL_PREFIX: &str = "vxmesh.option.";
 
 /// The option that a label of the cluster's record carries.
 pub(crate) fn option_of_label(label: &str) -> Option<&str> {

@@ -23,7 +23,7 @@ use crate::client::encode;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::monitor::supervisor::Job;
 use crate::engine::docker::api::DockerApiError;
-use crate::engine::docker::containers::inspect::{COMPOSE_ONE_OFF_LABEL, is_one_off};
+use crate::engine::docker::containers::compose::{COMPOSE_ONE_OFF_LABEL, is_auxiliary};
 use crate::engine::docker::driver::ipam::IPAM_ADDRESS_SPACE;
 use crate::engine::docker::driver::messages;
 use crate::engine::docker::ids;
@@ -218,7 +218,7 @@ impl DockerDriver {
 
     /// Goes through Docker's networks of this driver: removes those that the cluster no longer has, and resolves or
     /// reports name conflicts. Returns the cluster's ids of the networks that need not be created in Docker.
-    async fn review_docker_networks(&self, listed: Vec<NetworkListItem>) -> BTreeSet<Id> {
+    async fn review_docker_networks(self: &Arc<DockerDriver>, listed: Vec<NetworkListItem>) -> BTreeSet<Id> {
         let mut in_docker = BTreeSet::new();
         let mut conflicts = Vec::new();
         let mut unnamed = Vec::new();
@@ -349,8 +349,8 @@ impl DockerDriver {
     /// Notes that dockerd has removed a container with these labels.
     pub(crate) fn note_removal(&self, labels: &BTreeMap<String, String>) {
         let Some(project) = labels.get(COMPOSE_PROJECT_LABEL) else { return };
-        // `compose run --rm` is no sign of `down`.
-        if is_one_off(labels) {
+        // `compose run --rm` and a finished hook are no sign of `down`.
+        if is_auxiliary(labels) {
             return;
         }
         let mut known = self.known();
@@ -415,12 +415,13 @@ impl DockerDriver {
     }
 
     /// Gives a network that was created here the name that Docker has for it. Returns the problem if that fails.
-    async fn name_network(&self, id: Id, listed: NetworkListItem) -> Option<ActiveProblem> {
+    async fn name_network(self: &Arc<DockerDriver>, id: Id, listed: NetworkListItem) -> Option<ActiveProblem> {
         let record = self.control.known_network(&id).filter(|record| is_provisional(&record.name))?;
-        let control = self.control.clone();
+        let docker = self.clone();
         let name = listed.name.clone();
         let named = blocking(move || {
-            control.revise_network(&id, |record| {
+            docker.return_kept_rules(id, &listed)?;
+            docker.control.revise_network(&id, |record| {
                 record.name.clone_from(&listed.name);
                 record.labels = listed.cluster_labels();
             })

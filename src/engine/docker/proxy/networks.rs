@@ -3,11 +3,12 @@
 use form_urlencoded::Serializer;
 use hyper::StatusCode;
 use serde_json::{Value, json};
+use vxmesh_controlplane::tables::COMPOSE_HASH_LABEL;
 
 use super::error::ProxyError;
 use super::fields::{at, remove_label, set_label};
 use crate::engine::docker::ids::{STANDALONE_DRIVER, SWARM_DRIVER};
-use crate::engine::docker::networks::network_list::{COMPOSE_HASH_LABEL, MUST_MATCH_LABEL};
+use crate::engine::docker::networks::network_list::MUST_MATCH_LABEL;
 use crate::engine::docker::networks::network_settings::NetworkSettings;
 
 const OVERLAY_DRIVER: &str = "overlay";

@@ -251,6 +251,7 @@ impl ContainerTracker {
         // Even a stale answer has the links in time for a new container's first query, which its description is not.
         if let Ok(inspection) = &answer {
             self.expect_links(id, &inspection.container);
+            self.update(id, |record| record.read_compose_labels(&inspection.container.config.labels));
         }
 
         let Some(record) = self.records.get_mut(id) else { return };

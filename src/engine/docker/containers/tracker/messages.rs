@@ -41,7 +41,7 @@ pub(crate) enum TrackerInput {
         has_failed: bool,
     },
 
-    /// The stopped containers for which the cluster keeps rules.
+    /// The stopped containers for which the cluster keeps rules, and the new ones that will inherit some.
     StoppedWithRules(BTreeSet<ContainerId>),
     /// Join has found rules for a container that was taken for plain.
     NotPlain(ContainerId),
@@ -66,7 +66,7 @@ pub(crate) enum TrackerAction {
     Drain(ContainerId),
     /// Tell the cluster a container's names, service, health and labels. Answered by [`TrackerInput::Described`].
     Describe(DescribedContainer),
-    /// Drop the rules that the cluster keeps for a removed container.
+    /// Drop the rules that the cluster keeps for a removed container, except for those that its successor inherits.
     ForgetRules(ContainerId),
     /// Answered by [`TrackerInput::Stored`].
     Store(StoredLabels),
@@ -119,6 +119,16 @@ pub(crate) struct DescribedContainer {
     pub(crate) has_own_service_label: bool,
     /// It has got a stop signal. dockerd describes a container that is shutting down like any other.
     pub(crate) is_stopping: bool,
+    /// For a hook of Compose, the container whose rules it gets.
+    pub(crate) service_container: Option<Box<ServiceContainer>>,
+}
+
+/// The replica for which a hook of Compose runs.
+#[derive(Debug)]
+pub(crate) struct ServiceContainer {
+    pub(crate) described: DescribedContainer,
+    /// Compose gives a hook the replica's volumes. An image can give a container the labels of a hook, but not those.
+    pub(crate) shares_volumes: bool,
 }
 
 /// Which of a container's labels are its image's. Docker mixes them with the user's.

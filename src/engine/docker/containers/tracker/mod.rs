@@ -6,6 +6,7 @@
 //! | `state` | the tracker's state, and what others may read of it |
 //! | `inputs` | how each input changes that state |
 //! | `planning` | the actions that the state calls for |
+//! | `heirs` | whose rules a container of Compose may get |
 //! | `record`, `stored` | one container; the part of it that outlives the daemon |
 //! | `inspection_schedule`, `list_schedule` | when to ask dockerd |
 //!
@@ -15,8 +16,10 @@
 //! - A list neither removes, revives nor changes a record that has a later event.
 //! - A list that differs from a record causes an inspection. Lists come at least once a minute.
 //! - Only an inspection is written to the cluster, and each container's writes stay in order.
-//! - Nothing waits for another container, except that the resolver gets the first names of a bridge together.
+//! - Nothing waits for another container, except that the resolver gets the first names of a bridge together, and
+//!   that a hook of Compose needs its service's container.
 
+mod heirs;
 mod inputs;
 mod inspection_schedule;
 mod list_schedule;
@@ -30,8 +33,10 @@ mod tests;
 
 use std::time::Instant;
 
+pub(crate) use self::heirs::RuleSource;
 pub(crate) use self::messages::{
-    DescribedContainer, DescriptionOutcome, ImageLabels, Inspection, NetworkMix, TrackerAction, TrackerInput,
+    DescribedContainer, DescriptionOutcome, ImageLabels, Inspection, NetworkMix, ServiceContainer, TrackerAction,
+    TrackerInput,
 };
 pub(crate) use self::record::ContainerRecord;
 pub(crate) use self::state::ContainerTracker;

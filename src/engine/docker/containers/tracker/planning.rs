@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use super::heirs::ServiceLookup;
 use super::inspection_schedule::Urgency;
 use super::messages::{NetworkMix, TrackerAction};
 use super::record::ContainerRecord;
@@ -36,6 +37,7 @@ impl ContainerTracker {
         }
 
         if self.connection.is_some() {
+            self.prepare_service_containers();
             self.plan_inspections(now);
             self.plan_full_list(now);
             self.plan_networks_poll(now);
@@ -142,7 +144,15 @@ impl ContainerTracker {
 
     /// Begins each container's next write to the cluster, and drops the rules of removed containers.
     fn plan_writes(&mut self) {
-        self.actions.extend(self.records.iter_mut().filter_map(|(id, record)| record.start_write(id)));
+        let mut lookups = self.look_up_service_containers();
+        for (id, record) in &mut self.records {
+            let service_container = match lookups.remove(id) {
+                Some(ServiceLookup::Pending(_)) => continue,
+                Some(ServiceLookup::Found(found)) => Some(found),
+                None => None,
+            };
+            self.actions.extend(record.start_write(id, service_container));
+        }
         self.actions.extend(self.rules_to_forget.drain(..).map(TrackerAction::ForgetRules));
     }
 

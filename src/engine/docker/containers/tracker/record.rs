@@ -6,22 +6,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::node::{ComposeMember, ComposeRole};
 use vxmesh_controlplane::tables::{Id, SERVICE_LABEL};
 
 use super::inspection_schedule::InspectionSchedule;
 use super::list_schedule::EVENT_SETTLING_TIME;
 use super::messages::{
-    DescribedContainer, DescriptionOutcome, Generation, ImageLabels, Inspection, ListRequest, NetworkMix, TrackerAction,
+    DescribedContainer, DescriptionOutcome, Generation, ImageLabels, Inspection, ListRequest, NetworkMix,
+    ServiceContainer, TrackerAction,
 };
 use super::stored::{ContainerKind, ReaderLabel, StoredFacts};
 use crate::daemon::monitor::problem::ActiveProblem;
 use crate::engine::docker::api::DockerApiError;
+use crate::engine::docker::containers::compose::compose_member;
 use crate::engine::docker::containers::events::{ContainerEvent, signal_number};
 use crate::engine::docker::containers::inspect::{ContainerInspect, ReportedHealth, has_settings, service_of_label};
 use crate::engine::docker::containers::summary::ContainerSummary;
 use crate::engine::docker::ids::ContainerId;
 use crate::engine::labels::is_allow;
-use crate::engine::settings::{READ_ONLY, READER_LABEL, SettingSource};
+use crate::engine::settings::{READ_ONLY, READER_LABEL, SettingSource, first_setting};
 
 /// A container that still runs this long after a stop signal, and after its own grace period, has ignored it.
 const STOP_SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -48,6 +51,8 @@ pub(crate) struct ContainerRecord {
     pub(crate) summary: Option<Arc<ContainerSummary>>,
     pub(crate) networks: NetworkMix,
     pub(crate) stored: StoredFacts,
+    /// From the first list or inspection, however stale: labels never change, and Join cannot wait for a better one.
+    pub(super) compose: Option<Arc<ComposeLabels>>,
     /// The aliases of its links, in lower case.
     pub(super) link_aliases: BTreeSet<String>,
     /// Whether the resolver and the jobs have yet to hear of a change.
@@ -62,6 +67,16 @@ pub(crate) struct ContainerRecord {
     pub(crate) label_problems: BTreeMap<Id, ActiveProblem>,
     /// Why it is stopped, if dockerd has given it up although its restart policy asks for it to run.
     pub(crate) restart_problem: Option<ActiveProblem>,
+}
+
+/// What the labels of a container of Compose say about its rules.
+#[derive(Debug)]
+pub(crate) struct ComposeLabels {
+    pub(crate) member: ComposeMember,
+    /// Whether they ask for rules or a rate.
+    pub(crate) has_settings: bool,
+    /// The service of vxmesh that they ask to join.
+    pub(crate) joined_service: Option<String>,
 }
 
 /// The question which of a container's labels are its image's. An answer with labels goes into [`StoredFacts`].
@@ -188,6 +203,7 @@ impl ContainerRecord {
         if has_settings(&listed.config.labels) {
             self.stored.kind = ContainerKind::Labelled;
         }
+        self.read_compose_labels(&listed.config.labels);
 
         if !self.is_older_than(list) {
             // Only the next list tells whether this one is behind, or has a change whose event was lost.
@@ -228,6 +244,37 @@ impl ContainerRecord {
         }
         self.generation = generation;
         self.set_last_seen(Arc::new(updated));
+    }
+
+    pub(super) fn read_compose_labels(&mut self, labels: &BTreeMap<String, String>) {
+        if self.compose.is_none()
+            && let Some(member) = compose_member(labels)
+        {
+            let has_settings = first_setting(labels.keys()).is_some();
+            let joined_service = service_of_label(labels).cloned();
+            self.compose = Some(Arc::new(ComposeLabels { member, has_settings, joined_service }));
+        }
+    }
+
+    /// The place of a hook of Compose whose inspection waits to be written.
+    pub(super) fn undescribed_hook(&self) -> Option<(&ComposeMember, &ContainerInspect)> {
+        let member = &self.compose.as_ref().filter(|it| it.member.role == ComposeRole::Hook)?.member;
+        Some((member, self.writes.inspected.as_deref()?))
+    }
+
+    /// The container as its hook needs it. `None` until its labels are known, and which of them are its image's.
+    pub(super) fn described_for_hook(&self) -> Option<DescribedContainer> {
+        let container = self.last_seen.clone()?;
+        let has_answer = matches!(self.image, ImageRead::ImageRemoved | ImageRead::Failed(_));
+        let lacks_image = self.stored.image_labels.is_none() && !has_answer;
+        (!(lacks_image && depends_on_image(&container.config.labels))).then(|| self.described(container, None))
+    }
+
+    /// Asks for what [`ContainerRecord::described_for_hook`] lacks, unless that is under way.
+    pub(super) fn prepare_for_hook(&mut self) {
+        if !self.inspection.is_outstanding() && self.image == ImageRead::Unasked {
+            self.inspection.want_now();
+        }
     }
 
     /// Marks the container as exited, because a list of the running ones lacks it.
@@ -365,8 +412,12 @@ impl ContainerRecord {
     }
 
     /// The container's next write to the cluster: a drain first, and then its last inspection. `None` if there is none,
-    /// one is under way, or the image must be read first.
-    pub(super) fn start_write(&mut self, id: &ContainerId) -> Option<TrackerAction> {
+    /// one is under way, or the image must be read first. `service_container` is that of a hook.
+    pub(super) fn start_write(
+        &mut self,
+        id: &ContainerId,
+        service_container: Option<Box<ServiceContainer>>,
+    ) -> Option<TrackerAction> {
         if self.writes.is_writing {
             return None;
         }
@@ -375,16 +426,29 @@ impl ContainerRecord {
             return Some(TrackerAction::Drain(id.clone()));
         }
 
-        let is_reading_image = self.image == ImageRead::Asked;
-        let container =
-            self.writes.inspected.take_if(|it| !(is_reading_image && depends_on_image(&it.config.labels)))?;
+        // Each setting of a hook depends on its image: only its own replaces that of its service's container.
+        let needs_image = |labels| depends_on_image(labels) || (service_container.is_some() && has_settings(labels));
+        if self.image == ImageRead::Asked && needs_image(&self.writes.inspected.as_ref()?.config.labels) {
+            return None;
+        }
+
+        let container = self.writes.inspected.take()?;
         self.writes.is_writing = true;
-        Some(TrackerAction::Describe(DescribedContainer {
+        Some(TrackerAction::Describe(self.described(container, service_container)))
+    }
+
+    fn described(
+        &self,
+        container: Arc<ContainerInspect>,
+        service_container: Option<Box<ServiceContainer>>,
+    ) -> DescribedContainer {
+        DescribedContainer {
             container,
+            service_container,
             image: self.image_labels(),
             has_own_service_label: self.stored.has_own_service_label,
             is_stopping: matches!(self.shutdown, Shutdown::RequestedAt(_)),
-        }))
+        }
     }
 
     /// What is known so far of the labels that the container has from its image.

@@ -177,10 +177,12 @@ impl ContainerTracker {
     }
 
     /// Whether Join must list all containers itself, just after a subscription. Some are restricted, and they may have
-    /// been connected to other networks while no daemon was listening.
-    pub(crate) fn needs_full_list_for_join(&self) -> bool {
-        let has_restricted =
-            !self.inherited_networks.is_empty() || self.records.values().any(|record| record.stored.is_restricted());
+    /// been connected to other networks while no daemon was listening. Or the host `has_compose_rules`, and any
+    /// container may be about to inherit them.
+    pub(crate) fn needs_full_list_for_join(&self, has_compose_rules: bool) -> bool {
+        let has_restricted = has_compose_rules
+            || !self.inherited_networks.is_empty()
+            || self.records.values().any(|record| record.stored.is_restricted());
         has_restricted && self.is_connected() && !self.has_all_containers()
     }
 

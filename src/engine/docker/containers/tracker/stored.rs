@@ -9,7 +9,7 @@ use crate::engine::docker::ids::ContainerId;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoredFacts {
     pub(crate) kind: ContainerKind,
-    /// Whether it is stopped, and the cluster keeps rules for it.
+    /// Whether it is stopped or not described yet, and the cluster keeps rules for it or for its predecessor.
     pub(super) is_stopped_with_rules: bool,
     /// The networks that it joins at its next start, once they are known.
     next_networks: Option<BTreeSet<String>>,
@@ -67,7 +67,10 @@ impl StoredFacts {
         if self.is_restricted() {
             stored.networks.extend(self.next_networks.iter().flatten().cloned());
         }
-        if let ContainerKind::Plain { networks } = &self.kind {
+        // After a boot, nothing else would tell Join that a container is about to inherit rules.
+        if let ContainerKind::Plain { networks } = &self.kind
+            && !self.is_stopped_with_rules
+        {
             stored.plain_containers.insert(id.to_string(), networks.clone());
         }
 

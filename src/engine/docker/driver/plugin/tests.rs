@@ -4,7 +4,7 @@ use std::sync::Mutex;
 
 use axum::http::Method;
 use tokio::runtime::Handle;
-use vxmesh_controlplane::tables::COMPOSE_PROJECT_LABEL;
+use vxmesh_controlplane::tables::{COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL};
 use vxmesh_datapath::core::policy::{Action, Direction, RuleSpec, Subject};
 
 use super::*;
@@ -488,4 +488,53 @@ async fn a_labelled_container_counts_although_the_event_of_its_creation_is_lost(
         assert!(host.start_container(&pool).unwrap().awaits_labels);
     })
     .await;
+}
+
+/// A list's entry of a container of the Compose service `front-SERVICE`, which has never run.
+fn created_by_compose(id: &str, service: &str, mut labels: Value) -> Value {
+    labels[COMPOSE_PROJECT_LABEL] = json!("front");
+    labels["com.docker.compose.service"] = json!(service);
+    json!({ "Id": id, "State": "created", "Labels": labels, "NetworkSettings": { "Networks": { "front": {} } } })
+}
+
+#[tokio::test]
+async fn only_the_hook_of_a_service_with_rules_is_not_plain() {
+    with_host(|host| {
+        let pool = host.create_network("front", AUTOMATIC, &json!({})).unwrap();
+        let front = host.start_container(&pool).unwrap().network;
+
+        for (service, label, is_plain) in
+            [("open", "team", true), ("closed", "vxmesh.deny", false), ("backend", "vxmesh.service", true)]
+        {
+            let replica = created_by_compose(service, service, json!({ COMPOSE_HASH_LABEL: "1f", label: "any" }));
+            let id = format!("{service}-hook");
+            let hook = created_by_compose(&id, service, json!({ "com.docker.compose.hook": "pre_start" }));
+            host.lists.lock().unwrap().containers = vec![hook, replica];
+            host.start_container(&pool).unwrap();
+
+            assert_eq!(host.docker.is_plain(&ContainerId::new(id), &front), is_plain, "{service}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_compose_network_has_its_rules_by_command_back_before_its_first_container() {
+    for is_named_first in [false, true] {
+        with_host(move |host| {
+            let control = &host.docker.control;
+            // As `compose down` does, if this host has created the network.
+            control.prune().unwrap();
+
+            let pool = host.create_network("shop", AUTOMATIC, &json!({})).unwrap();
+            if is_named_first {
+                host.reconcile();
+            }
+            let first = host.start_container(&pool).unwrap();
+
+            assert!(first.network != host.shop && control.network_has_rules(&first.network), "{is_named_first}");
+            assert_eq!(control.read_node(|node, _| node.kept_rules()), []);
+        })
+        .await;
+    }
 }

@@ -16,6 +16,8 @@ use crate::engine::docker::ids::{ContainerId, DockerNetworkId};
 pub(super) const OUR_NETWORKS: [&str; 2] = ["shop", "jobs"];
 /// One of Docker's own networks.
 pub(super) const BRIDGE_NETWORK: &str = "cloud";
+/// The Compose service that has rules by command.
+pub(super) const HEIRS_SERVICE: &str = "db";
 const HEALTH_RETRIES: i64 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +26,10 @@ pub(super) enum Role {
     WithRules,
     /// It has rules too.
     Backend,
+    /// A replica of Compose without labels. Its service has rules by command, which it inherits.
+    Heir,
+    /// A `pre_start` step for a container of the second or third kind.
+    Hook,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +66,8 @@ pub(super) struct Shown {
 pub(super) struct Container {
     pub(super) id: ContainerId,
     pub(super) role: Role,
+    /// For a hook, its service's container.
+    pub(super) volumes_from: Option<ContainerId>,
     pub(super) restarts: bool,
     pub(super) now: Shown,
     /// What lists show.
@@ -126,10 +134,15 @@ impl Container {
 
     pub(super) fn labels(&self) -> BTreeMap<String, String> {
         let (rule, service) = (("vxmesh.deny-ingress", "internet"), ("vxmesh.service", "web"));
+        let project = ("com.docker.compose.project", "shop");
+        let [web, db] = ["web", HEIRS_SERVICE].map(|name| ("com.docker.compose.service", name));
+        let (replica, hook) = (("com.docker.compose.config-hash", "1f"), ("com.docker.compose.hook", "pre_start"));
         let labels = match self.role {
             Role::Plain => &[][..],
-            Role::WithRules => &[rule],
-            Role::Backend => &[rule, service],
+            Role::WithRules => &[project, web, replica, rule],
+            Role::Backend => &[project, web, replica, rule, service],
+            Role::Heir => &[project, db, replica],
+            Role::Hook => &[project, web, hook, service],
         };
         labels.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect()
     }
@@ -138,6 +151,7 @@ impl Container {
         let shown = &self.now;
         let mut inspected = ContainerInspect { id: self.id.clone(), name: shown.name.clone(), ..Default::default() };
         inspected.config.labels = self.labels();
+        inspected.host_config.volumes_from = self.volumes_from.as_ref().map(|id| vec![id.to_string()]);
         inspected.network_settings.networks = shown.network_settings();
 
         let failing_streak = if shown.health == Health::Unhealthy { HEALTH_RETRIES } else { 0 };

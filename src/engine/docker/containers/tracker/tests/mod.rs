@@ -37,6 +37,7 @@ fn check_nothing_leaks(world: &World) {
                 "{} is open without its rules: {world}",
                 container.id
             );
+            assert!(container.role != Role::Hook || endpoint.backend.is_none(), "{} joins: {world}", container.id);
             assert!(
                 is_ready || !endpoint.was_ready || container.was_disturbed,
                 "{} lost its clients: {world}",
@@ -46,7 +47,8 @@ fn check_nothing_leaks(world: &World) {
     }
 }
 
-/// Compares the daemon with dockerd, as far as it has had time to follow. Other containers' locks do not extend that.
+/// Compares the daemon with dockerd, as far as it has had time to follow. Other containers' locks do not extend that,
+/// except for a hook.
 fn check_daemon_follows(world: &World) {
     let Some(tracker) = world.tracker.as_ref().filter(|_| world.now >= world.faults.settles_at) else { return };
 
@@ -54,12 +56,20 @@ fn check_daemon_follows(world: &World) {
         let record = tracker.record(&container.id).unwrap_or_else(|| panic!("{} has no record: {world}", container.id));
         if world.now >= container.locked_until + Duration::from_secs(1) {
             check_readers(world, container, record);
-            check_names(world, container);
+            if !awaits_service_container(world, container) {
+                check_names(world, container);
+            }
             check_backend(world, container);
         } else if world.now >= world.faults.locked_settle_at.max(container.settles_at + POLL_DEADLINE) {
             check_readers(world, container, record);
         }
     }
+}
+
+/// Whether a hook may still wait for the inspection of its service's container, and then for that one's image.
+fn awaits_service_container(world: &World, hook: &Container) -> bool {
+    let of_service = hook.volumes_from.as_ref().and_then(|id| world.dockerd.find(id));
+    of_service.is_some_and(|it| it.role == Role::Backend && world.now < it.locked_until + Duration::from_secs(1))
 }
 
 fn check_readers(world: &World, container: &Container, record: &ContainerRecord) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::dockerd::{BRIDGE_NETWORK, Container, Health, OUR_NETWORKS, Role, Shown, State};
 use super::world::{Endpoint, World};
 use crate::engine::docker::containers::events::ContainerEvent;
-use crate::engine::docker::containers::inspect::{ContainerInspect, lists_network};
+use crate::engine::docker::containers::inspect::{ContainerInspect, has_settings, lists_network};
 use crate::engine::docker::containers::list::ContainerSelection;
 use crate::engine::docker::containers::tracker::TrackerInput;
 use crate::engine::docker::driver::bridge::JoinFacts;
@@ -111,7 +111,14 @@ impl World {
 
     fn create(&mut self) {
         let id = ContainerId::new(format!("c{}", self.next_serial()));
-        let role = [Role::Plain, Role::WithRules, Role::Backend, Role::Backend][self.below(4)];
+        let mut role =
+            [Role::Plain, Role::WithRules, Role::Backend, Role::Backend, Role::Heir, Role::Hook][self.below(6)];
+        let labelled = self.dockerd.containers.iter().rfind(|it| has_settings(&it.labels()));
+        let volumes_from = labelled.filter(|_| role == Role::Hook).map(|it| it.id.clone());
+        if role == Role::Hook && volumes_from.is_none() {
+            role = Role::WithRules;
+        }
+
         let health = [Health::NoCheck, Health::Starting, Health::Starting][self.below(3)];
         let networks = [(OUR_NETWORKS[self.below(2)], String::new())].into();
         let shown = Shown { name: id.to_string(), state: State::Created, health, pid: 0, networks };
@@ -119,6 +126,7 @@ impl World {
         let container = Container {
             id: id.clone(),
             role,
+            volumes_from,
             restarts: self.below(2) == 0,
             replica: shown.clone(),
             now: shown,
@@ -127,9 +135,10 @@ impl World {
             settles_at: self.now + EVENT_DEADLINE,
             was_disturbed: false,
         };
+        let has_settings = has_settings(&container.labels());
         self.dockerd.containers.push(container);
         self.story.push((self.now, "create", id.clone()));
-        self.emit(&id, ContainerEvent::Created { has_settings: role != Role::Plain });
+        self.emit(&id, ContainerEvent::Created { has_settings });
 
         // As `docker run`, whose Join may come before the event.
         if self.below(2) == 0 {
@@ -138,6 +147,12 @@ impl World {
     }
 
     fn remove(&mut self, id: &ContainerId) {
+        // Compose removes a hook before its service's container.
+        if self.dockerd.containers.iter().any(|it| it.volumes_from.as_ref() == Some(id)) {
+            return;
+        }
+
+        self.parked.remove(id);
         self.dockerd.containers.retain(|container| container.id != *id);
         self.story.push((self.now, "remove", id.clone()));
         self.emit(id, ContainerEvent::Removed);
@@ -193,7 +208,8 @@ impl World {
 
     /// As the plug-in's Join with a Docker before 28, which cannot tell the containers of a network apart.
     fn join(&mut self, id: &ContainerId, network: &'static str, endpoint: &str) {
-        let some_candidate_has_settings = self.expects_restricted_container(network);
+        let has_parked_rules = self.parked.values().any(|networks| networks.contains(network));
+        let some_candidate_has_settings = has_parked_rules || self.expects_restricted_container(network);
         let facts = JoinFacts { some_candidate_has_settings, ..JoinFacts::default() };
 
         let has_rules = self.dockerd.find(id).unwrap().role != Role::Plain;
@@ -209,7 +225,7 @@ impl World {
             let unlisted = self.tracker.as_ref().unwrap().unlisted_containers();
             self.list_for_join(unlisted).or_else(|| self.list_for_join(ContainerSelection::NeverStarted));
         }
-        if self.tracker.as_ref().unwrap().needs_full_list_for_join() {
+        if self.tracker.as_ref().unwrap().needs_full_list_for_join(true) {
             self.list_for_join(ContainerSelection::All);
         }
 
@@ -217,7 +233,8 @@ impl World {
         if !tracker.has_all_containers() {
             return tracker.expects_restricted_container(&id, network);
         }
-        let listed = self.list_for_join(ContainerSelection::Ids(tracker.labelled_ids())).unwrap();
+        let candidates = [tracker.labelled_ids(), self.update_stopped_with_rules()].concat();
+        let listed = self.list_for_join(ContainerSelection::Ids(candidates)).unwrap();
         listed.iter().any(|container| lists_network(&container.next_networks(), &id, network))
     }
 
@@ -251,7 +268,11 @@ impl World {
 
     fn end_process(&mut self, id: &ContainerId, state: State) {
         for (network, endpoint) in self.shown(id).networks.clone() {
-            self.endpoints.remove(&endpoint);
+            // Only rules that are not among its labels are parked here, so that those alone must do for the others.
+            let has_rules = self.endpoints.remove(&endpoint).is_some_and(|it| it.has_rules);
+            if has_rules && self.heirs_with_rules.contains(id) {
+                self.parked.entry(id.clone()).or_default().insert(network);
+            }
             self.emit(id, ContainerEvent::Disconnected(DockerNetworkId::new(network)));
         }
         self.emit(id, ContainerEvent::Exited);

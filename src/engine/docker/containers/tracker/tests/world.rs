@@ -5,24 +5,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::balance::BackendHealth;
 
-use super::dockerd::{BRIDGE_NETWORK, Dockerd, OUR_NETWORKS};
+use super::dockerd::{BRIDGE_NETWORK, Dockerd, HEIRS_SERVICE, OUR_NETWORKS};
 use crate::daemon::endpoints::engine::labels::StoredLabels;
+use crate::daemon::monitor::problem::codes;
 use crate::engine::docker::api::DockerApiError;
 use crate::engine::docker::containers::backend_health::verdict;
+use crate::engine::docker::containers::compose::compose_member;
 use crate::engine::docker::containers::events::ContainerEvent;
 use crate::engine::docker::containers::inspect::{ContainerInspect, has_settings, service_of_label};
 use crate::engine::docker::containers::list::ContainerSelection;
 use crate::engine::docker::containers::tracker::messages::Generation;
 use crate::engine::docker::containers::tracker::{
-    ContainerTracker, DescribedContainer, DescriptionOutcome, ImageLabels, Inspection, NetworkMix, TrackerAction,
-    TrackerInput,
+    ContainerTracker, DescribedContainer, DescriptionOutcome, ImageLabels, Inspection, NetworkMix, RuleSource,
+    TrackerAction, TrackerInput,
 };
 use crate::engine::docker::ids::{ContainerId, DockerNetworkId};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+const PARKED_RULES_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What the cluster knows of an endpoint on one of our networks.
 #[derive(Debug, Default)]
@@ -90,6 +94,10 @@ pub(super) struct World {
 
     /// By Docker's ids.
     pub(super) endpoints: BTreeMap<String, Endpoint>,
+    /// The containers that have got rules from a predecessor, or from their service's container.
+    pub(super) heirs_with_rules: BTreeSet<ContainerId>,
+    /// The networks that these have left, until they are described again.
+    pub(super) parked: BTreeMap<ContainerId, BTreeSet<&'static str>>,
     /// The name and the endpoints of each container that the resolver knows.
     pub(super) resolver: BTreeMap<ContainerId, (String, BTreeSet<String>)>,
     /// The endpoints that are gone, and that the resolver has dropped during this subscription.
@@ -126,6 +134,8 @@ impl World {
             next_tick: None,
             disk: StoredLabels::default(),
             endpoints: BTreeMap::new(),
+            heirs_with_rules: BTreeSet::new(),
+            parked: BTreeMap::new(),
             resolver: BTreeMap::new(),
             dropped_endpoints: BTreeSet::new(),
         };
@@ -185,7 +195,32 @@ impl World {
         self.after_in_daemon(restore_time, |world| {
             world.is_restored = true;
             world.tell(TrackerInput::Restored);
+            world.follow_parked_rules();
         });
+    }
+
+    fn follow_parked_rules(&mut self) {
+        if self.tracker.as_ref().unwrap().has_all_containers() {
+            self.update_stopped_with_rules();
+        }
+        self.after_in_daemon(PARKED_RULES_INTERVAL, World::follow_parked_rules);
+    }
+
+    /// As `DockerDriver::update_stopped_with_rules`.
+    pub(super) fn update_stopped_with_rules(&mut self) -> Vec<ContainerId> {
+        let mut ids: BTreeSet<ContainerId> = self.parked.keys().cloned().collect();
+        for (id, source) in self.tracker.as_ref().unwrap().rule_sources() {
+            let has_rules = match source {
+                RuleSource::Predecessors(member) => member.service == HEIRS_SERVICE,
+                RuleSource::ServiceContainer(labels) => labels.has_settings,
+            };
+            if has_rules && !self.heirs_with_rules.contains(&id) {
+                ids.insert(id);
+            }
+        }
+
+        self.tell(TrackerInput::StoppedWithRules(ids.clone()));
+        ids.into_iter().collect()
     }
 
     /// The host does not lose power, so what the daemon wanted to store reaches the disk.
@@ -346,15 +381,31 @@ impl World {
             return DescriptionOutcome::default();
         }
 
+        let of_service = described.service_container.as_ref().map(|found| &found.described);
+        if let Some(DescribedContainer { container, image: ImageLabels::Unknown(why), .. }) = of_service
+            && service_of_label(&container.config.labels).is_some()
+        {
+            let problems = [(Id::FIRST, codes::container_undescribed(container.name(), why))].into();
+            return DescriptionOutcome { problems, is_backend };
+        }
+        let inherits = of_service.is_some_and(|it| has_settings(&it.container.config.labels))
+            || compose_member(&container.config.labels).is_some_and(|member| member.service == HEIRS_SERVICE);
+
         for joined in container.network_settings.networks.values() {
             let Some(endpoint) = self.endpoints.get_mut(&joined.endpoint) else { continue };
+            if inherits {
+                self.heirs_with_rules.insert(container.id.clone());
+                self.parked.remove(&container.id);
+            }
+
             let health = verdict(container.reported_health(), endpoint.backend);
             endpoint.container = Some(container.id.clone());
             endpoint.name = container.name().to_owned();
             endpoint.backend =
                 is_backend.then_some(if described.is_stopping { BackendHealth::Draining } else { health });
             endpoint.was_ready |= endpoint.backend == Some(BackendHealth::Ready);
-            endpoint.has_rules = has_settings(&container.config.labels);
+            endpoint.has_rules =
+                has_settings(&container.config.labels) || self.heirs_with_rules.contains(&container.id);
             endpoint.is_paused = false;
         }
         DescriptionOutcome { is_backend, ..DescriptionOutcome::default() }
