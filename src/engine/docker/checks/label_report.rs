@@ -8,19 +8,12 @@ use vxmesh_controlplane::tables::SERVICE_LABEL;
 use crate::engine::declared::{self, ReportedContainer};
 use crate::engine::docker::containers::compose::is_auxiliary;
 use crate::engine::docker::containers::inspect::{ContainerInspect, SERVICE_ID_LABEL};
-use crate::engine::docker::ids;
+use crate::engine::docker::containers::summary::ContainerSummary;
 use crate::engine::docker::state::DockerDriver;
 use crate::engine::settings;
 use crate::host::thread_pools::blocking;
 
 impl ContainerInspect {
-    /// The container of `--network container:NAME`, or else this one.
-    fn network_owner<'a>(&'a self, all: &'a [Arc<ContainerInspect>]) -> &'a ContainerInspect {
-        let Some(named) = self.network_mode().strip_prefix("container:") else { return self };
-        let by_name = all.iter().find(|other| other.name() == named);
-        by_name.or_else(|| all.iter().find(|other| other.id.starts_with(named))).map_or(self, Arc::as_ref)
-    }
-
     fn compared_labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.config.labels.clone();
         labels.retain(|key, _| declared::is_compared(key));
@@ -42,6 +35,7 @@ impl DockerDriver {
     /// Those of the `running` containers that have labels of vxmesh, with their network interfaces (endpoints). The
     /// caller compares what the labels ask for with what is in force, and reports differences.
     pub(crate) async fn reported_containers(&self, running: &[Arc<ContainerInspect>]) -> Vec<ReportedContainer> {
+        let summaries = self.containers().summaries();
         let mut reported = Vec::new();
 
         for container in running {
@@ -49,7 +43,7 @@ impl DockerDriver {
             if labels.is_empty() {
                 continue;
             }
-            let mut described = self.report_of(container, labels, running);
+            let mut described = self.report_of(container, labels, &summaries);
 
             // A container without an endpoint in Docker may still have one from vxmesh's `attach` command, which the
             // caller finds by the network namespace.
@@ -66,24 +60,25 @@ impl DockerDriver {
         reported
     }
 
-    /// Describes `container` for the comparison of its `labels`, except for its namespace. `all` has the running
+    /// Describes `container` for the comparison of its `labels`, except for its namespace. `all` has this host's
     /// containers, among which it may share another's network.
     fn report_of(
         &self,
         container: &ContainerInspect,
         labels: BTreeMap<String, String>,
-        all: &[Arc<ContainerInspect>],
+        all: &[Arc<ContainerSummary>],
     ) -> ReportedContainer {
         // With `--network container:NAME`, the networks are those of that other container.
-        let owner = container.network_owner(all);
-        let networks = &owner.network_settings.networks;
-        let ours = networks.values().filter(|joined| self.find_network(&joined.network).is_some());
+        let summary = container.summary();
+        let owner = summary.network_owner(all);
+        let networks = &owner.networks;
+        let ours = networks.values().filter(|joined| self.find_network(&joined.id).is_some());
         ReportedContainer {
             id: container.id.to_string(),
             name: container.name().to_owned(),
             labels,
-            network_owner: owner.id.to_string(),
-            endpoints: ours.map(|joined| ids::endpoint(&joined.endpoint)).collect(),
+            network_owner: owner.details.id.clone(),
+            endpoints: ours.filter_map(|joined| joined.endpoint).collect(),
             // Started with `--network none`.
             is_isolated: networks.contains_key("none"),
             is_swarm_task: container.config.labels.contains_key(SERVICE_ID_LABEL),
