@@ -3,6 +3,9 @@
 
 #[path = "../../src/engine/docker/privileged/allowed_calls.rs"]
 mod allowed_calls;
+#[path = "../../src/host/helper/filter_rules.rs"]
+#[allow(dead_code, reason = "the firewalls, which are not compiled here, use the methods")]
+mod filter_rules;
 #[path = "../../src/host/helper/protocol.rs"]
 #[allow(dead_code, reason = "the daemon and the helper, which are not compiled here, use the rest")]
 mod protocol;

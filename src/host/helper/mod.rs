@@ -7,6 +7,7 @@
 //! hanging file system therefore delays no other.
 
 pub(crate) mod channel;
+pub(crate) mod filter_rules;
 pub(crate) mod protocol;
 
 use std::fs::File;

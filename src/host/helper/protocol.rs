@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::host::net::address_filter::rules::AddressFilter;
+use super::filter_rules::AddressFilter;
 
 /// Fits the names and gateways of 10,000 networks.
 pub(crate) const MAX_HELPER_REQUEST_LEN: usize = 2 << 20;

@@ -10,8 +10,8 @@ use nix::net::if_::if_indextoname;
 use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::policy::PortClass;
 
-use super::rules::{AddressFilter, AddressRule, FilterHook};
 use crate::host::error::Error;
+use crate::host::helper::filter_rules::{AddressFilter, AddressRule, FilterHook};
 use crate::host::helper::protocol::{IptablesCall, IptablesListing};
 use crate::host::helper::{self, NamespaceRequest};
 use crate::host::net::iptables::{self, IptablesOutcome};

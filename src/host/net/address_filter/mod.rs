@@ -5,19 +5,17 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `rules` | what a filter says |
 //! | `nftables` | writes it over netlink |
 //! | `iptables` | writes it on a kernel without nf_tables, as many NAS boxes have |
 
 pub(crate) mod iptables;
 mod nftables;
-pub(crate) mod rules;
 
 use std::time::{Duration, Instant};
 
-use self::rules::AddressFilter;
 use super::nftables::Nftables;
 use crate::host::error::Error;
+use crate::host::helper::filter_rules::AddressFilter;
 
 /// How often a filter is looked for, since a firewall that reloads may delete it. Asking iptables takes a process.
 const NFTABLES_CHECK_INTERVAL: Duration = Duration::from_millis(900);

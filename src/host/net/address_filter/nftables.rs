@@ -26,8 +26,8 @@ use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::policy::PortClass;
 use vxmesh_datapath::wire::frame::protocol::{ICMP, ICMPV6, TCP, UDP};
 
-use super::rules::{AddressFilter, AddressRule, FilterHook};
 use crate::host::error::{Error, failed};
+use crate::host::helper::filter_rules::{AddressFilter, AddressRule, FilterHook};
 use crate::host::net::nftables::Nftables;
 use crate::host::net::nftables::message::*;
 

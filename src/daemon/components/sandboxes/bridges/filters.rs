@@ -10,7 +10,7 @@ use vxmesh_controlplane::tables::Protocol;
 use vxmesh_datapath::core::policy::{PortClass, RefusedClients};
 
 use super::find::DockerBridge;
-use crate::host::net::address_filter::rules::{AddressRule, FilterHook};
+use crate::host::helper::filter_rules::{AddressRule, FilterHook};
 
 /// Lets connections on a bridge begin only with the neighbours, and not even with the host.
 ///

@@ -13,7 +13,7 @@ use super::find::{BridgeFinder, DockerBridge};
 use super::needs::{BridgeNeeds, RuleReach};
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::host::error::Error;
-use crate::host::net::address_filter::rules::{AddressFilter, AddressRule, FilterHook};
+use crate::host::helper::filter_rules::{AddressFilter, AddressRule, FilterHook};
 use crate::host::net::address_filter::{KeptFilter, has_filter_here, remove_filter_here};
 use crate::host::net::netlink::{MovedTraffic, Netlink, ReplyPorts, RouteOverride, WayOut, can_route_by_port};
 use crate::host::sandbox::netns::Namespace;

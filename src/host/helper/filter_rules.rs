@@ -1,4 +1,6 @@
-//! The rules of a filter. They have no text, so the root helper can accept them.
+//! The rules of a firewall by address. They have no text, so the root helper can accept them.
+//!
+//! The fuzz target `helper` compiles this file, so it imports nothing of this crate.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -40,10 +42,10 @@ pub(crate) enum FilterHook {
 }
 
 impl FilterHook {
-    pub(super) const ALL: [FilterHook; 4] =
+    pub(crate) const ALL: [FilterHook; 4] =
         [FilterHook::Input, FilterHook::HostInput, FilterHook::Forward, FilterHook::Output];
 
-    pub(super) fn is_stateful(self) -> bool {
+    pub(crate) fn is_stateful(self) -> bool {
         self != FilterHook::HostInput
     }
 }
@@ -53,16 +55,16 @@ impl AddressFilter {
         self.rules.is_empty()
     }
 
-    pub(super) fn has_rules_for(&self, family: IpFamily) -> bool {
+    pub(crate) fn has_rules_for(&self, family: IpFamily) -> bool {
         self.hooks(family).next().is_some()
     }
 
     /// The hooks at which a family has rules.
-    pub(super) fn hooks(&self, family: IpFamily) -> impl Iterator<Item = FilterHook> {
+    pub(crate) fn hooks(&self, family: IpFamily) -> impl Iterator<Item = FilterHook> {
         FilterHook::ALL.into_iter().filter(move |hook| self.rules_at(*hook, family).next().is_some())
     }
 
-    pub(super) fn rules_at(&self, hook: FilterHook, family: IpFamily) -> impl Iterator<Item = &AddressRule> {
+    pub(crate) fn rules_at(&self, hook: FilterHook, family: IpFamily) -> impl Iterator<Item = &AddressRule> {
         let is_of_family = move |peers: &RangeInclusive<IpAddr>| IpFamily::of(*peers.start()) == family;
         self.rules.iter().filter(move |rule| rule.hook == hook && rule.peers.first().is_some_and(is_of_family))
     }
