@@ -93,9 +93,11 @@ fn no_socket_address_or_proxy_gets_around_the_rules() {
 fn try_to_get_around_the_rules(lab: &BridgeLab) {
     let host = &lab.host;
     lab.start_app("app", "-p 8080:80", "web");
-    host.run("docker run -d --name crawler --network proxy -l vxmesh.allow=any busybox web");
+    host.run(
+        "docker run -d --name crawler --network proxy -l vxmesh.allow=any --add-host host:host-gateway busybox web",
+    );
     lab.await_port(8080);
-    eventually(host, "docker exec crawler get 192.0.2.1 8080 | grep .");
+    eventually(host, "docker exec crawler get 192.0.2.1 8080 | grep .; docker exec crawler get 172.30.0.2 | grep .");
 
     host.run(&format!("vxmesh policy allow app any; vxmesh policy deny --dry-run app {FORBIDDEN}"));
     assert!(lab.is_untouched("app") && !host.has_problem("bypass*", &[]));
@@ -115,7 +117,9 @@ fn try_to_get_around_the_rules(lab: &BridgeLab) {
     host.run(&format!("vxmesh policy deny --ingress app {} {} crawler", ABUSERS[0], ABUSERS[1]));
     assert_eq!([ABUSERS, VISITORS].map(|clients| lab.answers(clients, 8080)), [[false, false], [true, true]]);
     host.run("curl -sf --max-time 5 127.0.0.1:8080/cgi-bin/page; curl -sf --max-time 5 192.0.2.1:8080/cgi-bin/page");
-    assert!(!lab.reaches("crawler", "192.0.2.1:8080"));
+    assert!(!lab.reaches("crawler", "192.0.2.1:8080") && !lab.reaches("crawler", "172.30.0.2"));
+    host.run("vxmesh policy check crawler app:80 | grep 'is refused'; docker network connect blog crawler");
+    eventually(host, "vxmesh policy check crawler app:80 | grep \"can bypass the rules.*network blog\"");
     assert!(!host.has_problem("bypass*", &[]) && !host.has_problem("bridge*", &[]));
 
     // Docker masquerades a container from another bridge, or sends it through docker-proxy.
@@ -188,6 +192,26 @@ mod long {
         assert!(!lab.reaches("stranger", &server));
         lab.host.run(&format!("curl -sf --max-time 5 {server}/cgi-bin/page"));
         lab.underlay.run(&format!("curl -sf --max-time 5 {server}/cgi-bin/page"));
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn a_container_that_forwards_its_port_inwards_still_answers() {
+        need!(can_run());
+        let lab = BridgeLab::start(Docker::Current);
+        lab.start_app("outer", &format!("-p 8080:80 -l vxmesh.allow={ALLOWED}"), "web 81");
+        lab.host.run("docker run -d --name inner --network none busybox web");
+
+        let pid = lab.host.run("docker inspect -f '{{.State.Pid}}' inner");
+        let link =
+            format!("ip link add in0 up type veth peer name in0 netns {pid}; ip address add 172.31.0.1/24 dev in0");
+        let dnat = "iptables -t nat -A PREROUTING -p tcp --dport 80 -j DNAT --to 172.31.0.2";
+        lab.inside("outer", &format!("sh -ec '{link}; echo 1 >/proc/sys/net/ipv4/ip_forward; {dnat}'")).unwrap();
+        let route = "ip link set in0 up; ip address add 172.31.0.2/24 dev in0; ip route add default via 172.31.0.1";
+        lab.inside("inner", &format!("sh -ec '{route}'")).unwrap();
+
+        lab.await_port(8080);
+        assert!(!lab.leaves_by_bridge("outer"));
     }
 
     /// Tries both servers at once, and prints the ports that have answered.

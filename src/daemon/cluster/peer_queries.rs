@@ -47,6 +47,7 @@ impl Control {
             PeerQuery::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),
 
             // Rules.
+            PeerQuery::SharedBridge { pairs } => json(self.engine_names().shared_bridge(&pairs)),
             PeerQuery::EnforceRules => blocking(move || json(control.enforce_rules_here())).await,
 
             // Traffic.

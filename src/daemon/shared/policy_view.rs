@@ -1,5 +1,7 @@
 //! Rules as the API, the event log and `status` show them.
 
+use std::net::SocketAddr;
+
 use vxmesh_controlplane::node::{KeptRules, NodeState};
 use vxmesh_controlplane::tables::{EndpointRecord, Tables, listed};
 use vxmesh_datapath::core::family::IpFamily;
@@ -32,6 +34,14 @@ pub(in crate::daemon) fn rule_by_id(tables: &Tables, id: RuleId) -> Option<api::
 /// Says of a published port that rules have closed it to a family that its containers lack, and why.
 pub(in crate::daemon) fn closed_to(family: IpFamily) -> String {
     format!("closed to {family} clients, because ingress rules cannot see their addresses")
+}
+
+/// Says why a container may not connect to a destination that `EgressDenyList::is_guarded`.
+pub(in crate::daemon) fn guarded_destination(to: SocketAddr) -> String {
+    format!(
+        "{to} leads to a container on Docker's bridge, whose ingress rules cannot tell containers apart there: connect \
+         to it on a vxmesh network that both are on"
+    )
 }
 
 /// Explains an attempt that no rule allows although one has its name: such a rule does not cover the address to which

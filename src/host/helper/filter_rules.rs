@@ -9,10 +9,16 @@ use serde::{Deserialize, Serialize};
 use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::core::policy::PortClass;
 
+/// A bit of a packet's mark that Kubernetes and its usual network plug-ins leave free.
+pub(crate) const FORWARDED_REPLY_MARK: u32 = 0x1000;
+
 /// At each hook, the first matching rule decides. Packets that none matches pass, and so do those on `lo`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AddressFilter {
     pub(crate) rules: Vec<AddressRule>,
+    /// If the namespace forwards a client of one of these addresses by DNAT, the replies get [`FORWARDED_REPLY_MARK`].
+    /// They are routed while they still have the inner server's address. Only nftables does this.
+    pub(crate) marks_replies_from: Vec<IpAddr>,
 }
 
 /// A condition that is `None` matches all packets.

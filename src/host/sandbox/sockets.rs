@@ -65,12 +65,13 @@ pub(crate) fn tcp_with_queues_here() -> Result<Vec<ProcSocket>, Error> {
     Ok(connections.filter(|row| row.send_queue > 0 || row.receive_queue > 0).take(MAX_PROC_NET_ROWS).collect())
 }
 
-/// Whether the calling thread's namespace has a TCP connection, also one that is still opening, whose own address and
-/// peer's address `is_meant`.
-pub(crate) fn has_tcp_connection_here(is_meant: &dyn Fn(IpAddr, IpAddr) -> bool) -> Result<bool, Error> {
-    let sockets = tables(Protocol::Tcp)?.into_iter().flat_map(|table| rows(table).take(MAX_PROC_NET_ROWS));
+/// Whether the calling thread's namespace has a connected socket whose own address and peer's address `is_meant`. One
+/// that is still connecting counts, and so does one of UDP.
+pub(crate) fn has_connection_here(is_meant: &dyn Fn(IpAddr, IpAddr) -> bool) -> Result<bool, Error> {
+    let all_tables = tables(Protocol::Udp)?.into_iter().chain(tables(Protocol::Tcp)?);
+    let sockets = all_tables.flat_map(|table| rows(table).take(MAX_PROC_NET_ROWS));
     // A connection that its process has closed has no inode.
-    let mut connections = sockets.filter(|row| row.state != TCP_LISTEN && (row.inode != 0 || row.send_queue > 0));
+    let mut connections = sockets.filter(|row| row.peer.port() != 0 && (row.inode != 0 || row.send_queue > 0));
     Ok(connections.any(|row| is_meant(row.own.ip().to_canonical(), row.peer.ip().to_canonical())))
 }
 

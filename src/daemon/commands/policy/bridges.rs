@@ -1,6 +1,6 @@
 //! Asks the hosts how far rules hold in their containers that are also on Docker's bridges.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::CollectBTree;
@@ -40,11 +40,17 @@ impl Enforcement {
 impl Control {
     /// Puts this host's rules in force in its containers' namespaces, and reports on the containers that have any. Blocks.
     pub(in crate::daemon) fn enforce_rules_here(&self) -> Vec<EnforcementReport> {
-        // Ingress rules also close Docker's ports to our containers, which reach them through the edge process.
-        if self.lock().node.attachments.values().any(|attachment| !attachment.bridge_ports.is_empty()) {
+        self.sandboxes.sync();
+
+        // Ingress rules also close a container on a bridge to our containers, which reach it through the edge process.
+        let has_guarded = {
+            let state = self.lock();
+            !state.guarded_bridge_addresses.is_empty()
+                || state.node.attachments.values().any(|it| !it.bridge_ports.is_empty())
+        };
+        if has_guarded {
             self.edge.reconcile();
         }
-        self.sandboxes.sync();
         self.sandboxes.reports()
     }
 
@@ -74,6 +80,32 @@ impl Control {
             obeying.filter(|endpoint| node.tables.has_rules(endpoint)).map(|endpoint| endpoint.id).into_set()
         };
         self.enforcement_of(&endpoints)
+    }
+
+    /// The name of a network of Docker's own on which both containers of one of these pairs of endpoints are. Blocks.
+    pub(super) fn shared_bridge(&self, pairs: &BTreeSet<[Id; 2]>) -> Option<String> {
+        let mut by_host: BTreeMap<Option<NodeId>, Vec<[Id; 2]>> = BTreeMap::new();
+        {
+            let node = &self.lock().node;
+            for pair in pairs {
+                let endpoints = pair.map(|id| node.tables.get_endpoint(&id).filter(|it| it.container.is_some()));
+                if let [Some(first), Some(second)] = endpoints
+                    && first.holder == second.holder
+                {
+                    by_host.entry(node.other_node_of(first)).or_default().push(*pair);
+                }
+            }
+            by_host.retain(|host, _| host.is_none_or(|host| can_enforce(node, &host)));
+        }
+
+        let here = by_host.remove(&None).and_then(|pairs| self.engine_names().shared_bridge(&pairs));
+        here.or_else(|| {
+            let asked =
+                by_host.into_iter().filter_map(|(host, pairs)| Some((host?, PeerQuery::SharedBridge { pairs })));
+            let asked = Vec::from_iter(asked);
+            let queries = asked.iter().map(|(host, query)| self.query_peer::<Option<String>>(host, query)).collect();
+            self.runtime.block_on(self.query_cluster(queries)).into_iter().flatten().flatten().next()
+        })
     }
 
     /// Has the hosts of `endpoints` put their rules in force, and collects their reports. Blocks.

@@ -98,12 +98,17 @@ pub(super) fn close(shared: &DaemonShared) {
 fn deny_list(shared: &DaemonShared, state: &DaemonState, own: Vec<IpAddr>, forward: ForwardFilter) -> EgressDenyList {
     let metrics_port = shared.options.metrics.map_or(DEFAULT_PEER_METRICS_PORT, |at| at.port());
     let host_ports = host_ports_open_to_all(shared, state, &own);
+    let guarded_ports = ports_closed_by_rules(&host_ports, &state.node);
     let ContainerExceptions { host_clients, undecided, container_resolvers } = container_exceptions(state, &own);
 
     EgressDenyList {
         // Always denied: the overlay's subnets, and the cluster's control and VXLAN ports.
         subnets: state.node.tables.subnets().to_vec(),
         underlay: underlay_sockets(state, shared.options.data_port),
+
+        // Always denied too: the ways to containers on Docker's bridges that lead past their ingress rules.
+        guarded_ports,
+        guarded_addresses: state.guarded_bridge_addresses.clone(),
 
         // Denied unless `--allow-egress` has `allowed` them: this host, and the members' metrics.
         own,
@@ -178,7 +183,6 @@ fn container_exceptions(state: &DaemonState, own: &[IpAddr]) -> ContainerExcepti
 /// Docker or Podman (the *engine*) publishes, and that of a DNS resolver on this host.
 fn host_ports_open_to_all(shared: &DaemonShared, state: &DaemonState, own: &[IpAddr]) -> BTreeSet<(SocketAddr, u8)> {
     let mut host_ports = own.iter().flat_map(|ip| state.engine_ports.at(*ip)).into_set();
-    remove_ports_closed_by_rules(&mut host_ports, &state.node);
     for resolver in shared.dns.host_resolvers() {
         if own.contains(&resolver) {
             host_ports.insert((forward::at(resolver), Protocol::Tcp.number()));
@@ -188,9 +192,9 @@ fn host_ports_open_to_all(shared: &DaemonShared, state: &DaemonState, own: &[IpA
     host_ports
 }
 
-/// Removes the ports of Docker whose containers have ingress rules against our containers. These connect through the edge
-/// process, so the server would take them for programs of the host, which pass all rules.
-fn remove_ports_closed_by_rules(host_ports: &mut BTreeSet<(SocketAddr, u8)>, node: &NodeState) {
+/// Those of `host_ports` at which Docker publishes a container whose ingress rules may refuse our containers.
+fn ports_closed_by_rules(host_ports: &BTreeSet<(SocketAddr, u8)>, node: &NodeState) -> BTreeSet<(SocketAddr, u8)> {
+    let mut closed = BTreeSet::new();
     for (id, attachment) in node.attachments.iter().filter(|(_, attachment)| !attachment.bridge_ports.is_empty()) {
         let Some(endpoint) = node.tables.get_endpoint(id) else { continue };
         // The rules of an internal network say nothing about a port of the host, unless the container has no other.
@@ -199,9 +203,10 @@ fn remove_ports_closed_by_rules(host_ports: &mut BTreeSet<(SocketAddr, u8)>, nod
             continue;
         }
 
-        host_ports.retain(|(at, protocol)| {
+        closed.extend(host_ports.iter().filter(|(at, protocol)| {
             let mut targets = attachment.bridge_ports.iter().filter_map(|ports| ports.target_behind(*at, *protocol));
-            targets.all(|target| node.tables.admits_unknown_container(endpoint, *protocol, target))
-        });
+            targets.any(|target| !node.tables.admits_unknown_container(endpoint, *protocol, target))
+        }));
     }
+    closed
 }

@@ -26,7 +26,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use ipnet::IpNet;
-use vxmesh_controlplane::compact::OrderBy;
+use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
 use vxmesh_controlplane::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
 
@@ -37,6 +37,7 @@ use self::single_stack::{OpenTargets, ServedPort};
 use self::subnet_routes::GatewayRoutes;
 use crate::api::EnforcementReport;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
+use crate::daemon::monitor::supervisor::Job;
 use crate::daemon::shared::state::{DaemonShared, DaemonState, locked};
 use crate::host::error::Error;
 use crate::host::helper::filter_rules::AddressFilter;
@@ -314,13 +315,17 @@ impl SandboxVisitor {
             }
         }
 
-        // The host's filter must be in force before a visit ends a pause, and some of its rules depend on a visit.
-        self.sync_host_filter(known);
+        // The host's filter must be in force before a visit ends a pause. But some of its rules depend on a visit, so
+        // that of an earlier daemon stays until all have had one.
+        if known.values().all(|sandbox| sandbox.place.is_some()) {
+            self.sync_host_filter(known);
+        }
         let open = self.open_targets();
         for sandbox in known.values_mut().filter(|sandbox| !sandbox.is_complete) {
             self.visit(sandbox, &open);
         }
         self.sync_host_filter(known);
+        self.publish_guarded_addresses(known);
 
         let failures = known.values().flat_map(|sandbox| &sandbox.failures).cloned();
         self.shared.report_problems(ProblemSource::Routes, failures.collect());
@@ -334,7 +339,7 @@ impl SandboxVisitor {
         let filter = &mut *locked(&self.host_filter);
         let rules = || known.values().flat_map(|sandbox| sandbox.guard.host_rules());
         if filter.is_due() || !rules().eq(&filter.filter().rules) {
-            let wanted = AddressFilter { rules: rules().cloned().collect() };
+            let wanted = AddressFilter { rules: rules().cloned().collect(), ..AddressFilter::default() };
             // Without a thread, the next refresh tries again.
             _ = self.shared.own.run(|| {
                 filter.sync(wanted);
@@ -344,6 +349,18 @@ impl SandboxVisitor {
 
         for sandbox in known.values_mut() {
             sandbox.guard.note_host_filter(filter.error());
+        }
+    }
+
+    /// Has the data plane keep our containers from the addresses on bridges at which ingress rules apply.
+    fn publish_guarded_addresses(&self, known: &BTreeMap<NamespaceId, KnownSandbox>) {
+        let with_needs = known.values().filter_map(|sandbox| Some((&sandbox.guard, sandbox.needs.bridges.as_ref()?)));
+        let addresses = with_needs.flat_map(|(guard, needs)| guard.guarded_addresses(needs)).into_set();
+
+        let mut state = self.shared.lock();
+        if state.guarded_bridge_addresses != addresses {
+            state.guarded_bridge_addresses = addresses;
+            self.shared.supervisor.wake(Job::EDGE);
         }
     }
 
@@ -367,7 +384,7 @@ impl SandboxVisitor {
             for (endpoint, attachment) in &attached {
                 endpoints.push(EndpointNeeds::of(&state, endpoint, attachment, &mut of_services));
             }
-            let limits = SandboxLimits::of(&state.node, &attached);
+            let limits = SandboxLimits::of(&state, &attached);
             needs.insert(
                 namespace,
                 SandboxNeeds { endpoints, limits, bridges: BridgeNeeds::of(&state.node, &attached) },
@@ -417,9 +434,9 @@ impl SandboxVisitor {
                         failures.push(codes::bridge_routes_failed(&first.endpoint.name, e));
                     }
                 }
-                if needs.limits.is_some() {
+                if let Some(limits) = &needs.limits {
                     let macs = Vec::from_iter(endpoints.iter().map(|visited| visited.endpoint.mac));
-                    *foreign_interface = other_interfaces::find_foreign(&netlink, &macs, &guard.ifindexes())?;
+                    *foreign_interface = limits.find_foreign(&netlink, &macs, &guard.ifindexes())?;
                 }
                 for visited in &endpoints {
                     unanswered_ports.extend(single_stack::find_unanswered(&visited.served_ports)?);

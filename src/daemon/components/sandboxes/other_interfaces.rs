@@ -1,10 +1,11 @@
 //! Finds containers whose traffic can go around their rules or their rate, by another interface.
 
-use vxmesh_controlplane::node::{Attachment, NodeState};
+use vxmesh_controlplane::node::Attachment;
 use vxmesh_controlplane::tables::EndpointRecord;
 use vxmesh_datapath::wire::mac::Mac;
 
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
+use crate::daemon::shared::state::DaemonState;
 use crate::host::error::Error;
 use crate::host::net::netlink::Netlink;
 
@@ -15,13 +16,16 @@ pub(super) struct SandboxLimits {
     /// Whether its rules close anything.
     is_restricted: bool,
     pub(super) has_rate: bool,
+    /// As under gVisor, which takes the addresses from the kernel's interfaces.
+    has_userspace_stack: bool,
     /// A network whose rules close something outside, and one that leads around them.
     open_way_out: Option<(String, String)>,
 }
 
 impl SandboxLimits {
     /// `all` are the endpoints of one container. `None` if none of them has rules or a rate.
-    pub(super) fn of(node: &NodeState, all: &[(&EndpointRecord, &Attachment)]) -> Option<SandboxLimits> {
+    pub(super) fn of(state: &DaemonState, all: &[(&EndpointRecord, &Attachment)]) -> Option<SandboxLimits> {
+        let node = &state.node;
         let with_rules = all.iter().find(|(endpoint, _)| node.tables.has_rules(endpoint));
         let limited = with_rules.or_else(|| all.iter().find(|(_, attachment)| !attachment.rate.is_unlimited()));
         let (endpoint, _) = limited?;
@@ -34,6 +38,7 @@ impl SandboxLimits {
             name: endpoint.name.clone(),
             is_restricted: endpoints.iter().any(|endpoint| node.tables.restricts_any(endpoint)),
             has_rate: all.iter().any(|(_, attachment)| !attachment.rate.is_unlimited()),
+            has_userspace_stack: all.iter().any(|(_, attachment)| state.has_userspace_stack(attachment)),
             open_way_out,
         })
     }
@@ -57,22 +62,25 @@ impl SandboxLimits {
     pub(super) fn network_bypass(&self) -> Option<ActiveProblem> {
         self.open_way_out.as_ref().map(|(closed, open)| codes::bypass_by_network(&self.name, closed, open))
     }
-}
 
-/// An interface that can lead out of a container, has none of its endpoints' `macs`, and none of the indexes of those
-/// `on_docker_bridges`. A bridge in the container, as of Docker in Docker, leads inwards, and its ports have no addresses.
-pub(super) fn find_foreign(
-    netlink: &Netlink,
-    macs: &[Mac],
-    on_docker_bridges: &[u32],
-) -> Result<Option<String>, Error> {
-    let addresses = netlink.addresses()?;
-    for link in netlink.links()? {
-        let has_address = addresses.iter().any(|address| address.index == link.index && address.global);
-        let is_known = link.mac.is_some_and(|mac| macs.contains(&mac)) || on_docker_bridges.contains(&link.index);
-        if link.up && has_address && !link.dead_end && !link.bridge && !is_known {
-            return Ok(Some(link.name));
+    /// An interface that can lead out of the container, has none of its endpoints' `macs`, and none of the indexes of
+    /// those `on_docker_bridges`. A bridge in the container, as of Docker in Docker, leads inwards, and its ports have no
+    /// addresses.
+    pub(super) fn find_foreign(
+        &self,
+        netlink: &Netlink,
+        macs: &[Mac],
+        on_docker_bridges: &[u32],
+    ) -> Result<Option<String>, Error> {
+        let addresses = netlink.addresses()?;
+        for link in netlink.links()? {
+            let has_address = addresses.iter().any(|address| address.index == link.index && address.global);
+            let is_in_use = has_address || (self.has_userspace_stack && link.veth_or_tap && link.peer.is_some());
+            let is_known = link.mac.is_some_and(|mac| macs.contains(&mac)) || on_docker_bridges.contains(&link.index);
+            if link.up && is_in_use && !link.dead_end && !link.bridge && !is_known {
+                return Ok(Some(link.name));
+            }
         }
+        Ok(None)
     }
-    Ok(None)
 }

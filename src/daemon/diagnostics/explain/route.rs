@@ -16,6 +16,7 @@ use super::rivals;
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepKind, StepLog};
 use crate::daemon::shared::docker_bridge::{REGAIN_BRIDGE, cause_of_lost_bridge};
+use crate::daemon::shared::policy_view::guarded_destination;
 
 /// A container that may get the connection.
 #[derive(Clone, Debug)]
@@ -119,6 +120,9 @@ impl RouteLookup<'_> {
         let tables = &self.node.tables;
         let ip = to.ip();
         let egress = self.egress_of_default_route(steps, ip)?;
+        if egress.rules.is_guarded(to, protocol.number()) {
+            return Err(steps.fail(StepKind::Route, format!("{to} is closed to containers"), guarded_destination(to)));
+        }
 
         // A binding maps a published port to an address on a network.
         if let Some(binding) = egress.binding(to, protocol.number())

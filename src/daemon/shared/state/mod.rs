@@ -137,6 +137,8 @@ pub(in crate::daemon) struct DaemonState {
     pub(in crate::daemon) containers_with_hidden_clients: BTreeMap<Id, String>,
     /// By endpoint: the addresses of its Docker container on other drivers' networks that are not internal.
     pub(in crate::daemon) addresses_on_other_drivers: BTreeMap<Id, Vec<IpAddr>>,
+    /// The addresses that containers have on those of Docker's bridges where their ingress rules apply.
+    pub(in crate::daemon) guarded_bridge_addresses: BTreeSet<IpAddr>,
     /// The address families in which other machines can call this host.
     pub(in crate::daemon) reachable_families: BTreeSet<IpFamily>,
     /// What differs in Docker from what should be, and does too little harm to be a problem.
@@ -189,6 +191,7 @@ impl DaemonState {
             docker_balances_with_nftables: false,
             containers_with_hidden_clients: BTreeMap::new(),
             addresses_on_other_drivers: BTreeMap::new(),
+            guarded_bridge_addresses: BTreeSet::new(),
             reachable_families: BTreeSet::new(),
             docker_notes: Vec::new(),
             log_level: options.log_level,

@@ -43,6 +43,11 @@ pub struct EgressDenyList {
     pub host_ports: BTreeSet<(SocketAddr, u8)>,
     /// The addresses of containers, each with a resolver that the container's user has named.
     pub container_resolvers: BTreeSet<(IpAddr, SocketAddr)>,
+    /// The ports that Docker has opened for containers whose ingress rules may refuse ours, each with its IP protocol.
+    /// The server would take the edge process for a program of its host, which passes all rules. Always denied.
+    pub guarded_ports: BTreeSet<(SocketAddr, u8)>,
+    /// The addresses on Docker's bridges of the containers that have ingress rules there. Always denied, likewise.
+    pub guarded_addresses: BTreeSet<IpAddr>,
     /// What the host's firewall refuses to Docker's containers. No option or rule of vxmesh opens that.
     pub forward: ForwardFilter,
 }
@@ -65,6 +70,9 @@ impl EgressDenyList {
 
     /// As [`EgressDenyList::allow`], for the container with the address `from`.
     pub fn allow_from(&self, from: IpAddr, to: SocketAddr, protocol: u8) -> bool {
+        if self.is_guarded(to, protocol) {
+            return false;
+        }
         if self.allow(to) {
             return true;
         }
@@ -73,6 +81,11 @@ impl EgressDenyList {
             || self.host_ports.contains(&(to, protocol))
             || self.container_resolvers.contains(&(from, to));
         is_opened && self.is_host_service(to)
+    }
+
+    /// Whether a destination leads to a container on Docker's bridge, past its ingress rules.
+    pub fn is_guarded(&self, to: SocketAddr, protocol: u8) -> bool {
+        self.guarded_addresses.contains(&to.ip()) || self.guarded_ports.contains(&(to, protocol))
     }
 
     /// The text of the rule in DOCKER-USER that refuses a flow of the container with the address `from`. As on a

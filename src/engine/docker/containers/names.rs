@@ -68,6 +68,7 @@ impl DockerDriver {
                 id: settings.network.to_string(),
                 name: name.clone(),
                 endpoint: ids::endpoint(&settings.endpoint),
+                is_ours,
                 // Our own zones have the names on our networks.
                 dns_names: if is_ours { Vec::new() } else { dns_names(container, name, settings) },
                 aliases: settings.aliases.clone().unwrap_or_default(),

@@ -22,6 +22,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use nix::unistd::geteuid;
 use serde_json::Value;
 use vxmesh_controlplane::cluster::secret::token::JoinToken;
 
@@ -34,7 +35,7 @@ use crate::client::{Client, path};
 pub use crate::engine::steps::InstallSteps;
 use crate::engine::steps::wait_for;
 use crate::host::config::{DEFAULT_DOCKER, docker_socket};
-use crate::host::net::{docker_user, iptables};
+use crate::host::net::{address_filter, docker_user, iptables};
 use crate::host::os::socket_file;
 
 /// Swarm's own VXLAN and gossip ports.
@@ -143,6 +144,12 @@ pub fn uninstall(host: &DockerInstallTarget<'_>, steps: &InstallSteps<'_>) -> an
     managed::uninstall(&dockerd, steps)?;
     context::uninstall(steps)?;
     remove_firewall_copy(steps)?;
+    // A daemon leaves this too if it stops before the last such container. Who cannot list it has not written it.
+    if geteuid().is_root() && address_filter::has_filter_here() {
+        steps.take("filter for the ports that Docker opens removed", false, || {
+            Ok(address_filter::remove_filter_here()?)
+        })?;
+    }
     for note in socket_mounters::notes(&dockerd, &paths::proxy(host.daemon.socket(), &socket))? {
         steps.note(&note);
     }

@@ -50,6 +50,7 @@ pub(crate) struct JoinedNetwork {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) endpoint: Id,
+    pub(crate) is_ours: bool,
     /// The container's names that only Docker's resolver knows, in lower case. Empty on a network of ours.
     pub(crate) dns_names: Vec<String>,
     /// Also on a network of ours.
@@ -268,6 +269,16 @@ impl EngineNames {
         names_in(&name).find_map(|(name, network_name)| {
             let is_meant = |it: &&JoinedNetwork| network_name.is_none_or(|meant| it.name.eq_ignore_ascii_case(meant));
             client.networks.iter().filter(is_meant).find_map(|network| described.addresses_on(network, name))
+        })
+    }
+
+    /// The name of a network of Docker's own that has the containers of both endpoints of one of `pairs`.
+    pub(crate) fn shared_bridge(&self, pairs: &[[Id; 2]]) -> Option<String> {
+        let described = self.described.borrow();
+        pairs.iter().find_map(|[first, second]| {
+            let (first, second) = (described.by_endpoint.get(first)?, described.by_endpoint.get(second)?);
+            let mut bridges = first.networks.iter().filter(|network| !network.is_ours && first.id != second.id);
+            Some(bridges.find(|bridge| second.networks.iter().any(|it| it.id == bridge.id))?.name.clone())
         })
     }
 

@@ -24,6 +24,7 @@ fn container(name: &str, networks: &[&str], dns_names: &[&str]) -> EngineContain
         id: network.to_string(),
         name: network.to_string(),
         endpoint: endpoint(name, network),
+        is_ours: dns_names.is_empty(),
         dns_names: dns_names.iter().map(ToString::to_string).collect(),
         aliases: Vec::new(),
         addresses: vec![LOCAL_ADDRESS.parse().unwrap()],

@@ -27,7 +27,7 @@ use vxmesh_datapath::core::policy::PortClass;
 use vxmesh_datapath::wire::frame::protocol::{ICMP, ICMPV6, TCP, UDP};
 
 use crate::host::error::{Error, failed};
-use crate::host::helper::filter_rules::{AddressFilter, AddressRule, FilterHook};
+use crate::host::helper::filter_rules::{AddressFilter, AddressRule, FORWARDED_REPLY_MARK, FilterHook};
 use crate::host::net::nftables::Nftables;
 use crate::host::net::nftables::message::*;
 
@@ -93,6 +93,23 @@ fn table_requests(filter: &AddressFilter, family: IpFamily) -> Vec<Vec<u8>> {
             }
             requests.extend(kernel_rules(rule, family, &set).iter().map(|steps| table.new_rule(chain, steps)));
         }
+    }
+
+    requests.extend(marking_chain(filter, family));
+    requests
+}
+
+/// The requests for [`AddressFilter::marks_replies_from`].
+fn marking_chain(filter: &AddressFilter, family: IpFamily) -> Vec<Vec<u8>> {
+    let (table, chain) = (filter_table(family), "replies");
+    let mut requests = Vec::new();
+    for address in filter.marks_replies_from.iter().filter(|address| IpFamily::of(**address) == family) {
+        let steps = [has_ct_direction(CT_DIRECTION_REPLY), was_sent_to(*address), set_mark_bits(FORWARDED_REPLY_MARK)];
+        requests.push(table.new_rule(chain, &steps));
+    }
+
+    if !requests.is_empty() {
+        requests.insert(0, table.new_base_chain(chain, "filter", libc::NF_INET_PRE_ROUTING, libc::NF_IP_PRI_MANGLE));
     }
     requests
 }

@@ -4,6 +4,7 @@
 //! ```text
 //! 32710: from 172.18.0.2 lookup main                      # replies to clients on the bridge
 //! 32710: ipproto udp sport 53 lookup main                 # the same, from a socket without an address
+//! 32710: fwmark 0x1000/0x1000 lookup main                 # the same, from a server behind the container's own DNAT
 //! 32711: to 172.18.0.1 dport 1-65534 lookup 4788999       # the host
 //! 32712: lookup main suppress_prefixlength 0              # neighbours
 //! 32713: lookup main suppress_ifgroup 4789                # a default route, unless it is a bridge's
@@ -30,6 +31,7 @@ use super::reply_routes::{
 use super::routes::{default_route, family, gateways_in, is_in_main_table, route_to};
 use super::{KernelLink, Netlink, refused};
 use crate::host::error::Error;
+use crate::host::helper::filter_rules::FORWARDED_REPLY_MARK;
 
 /// The table that leads to our gateway. It is just below those of the interfaces.
 const WAY_OUT_TABLE: u32 = 4_788_999;
@@ -224,7 +226,15 @@ impl RouteOverride<'_> {
                 let to_host =
                     hosts.iter().filter(|_| can_route_by_port()).map(|host| rule().to(*host).with(any_port.clone()));
 
-                steps.push(replies.chain(udp_replies).map(|rule| rule.to_table(MAIN_TABLE)).collect());
+                let mark = [RuleAttribute::FwMark(FORWARDED_REPLY_MARK), RuleAttribute::FwMask(FORWARDED_REPLY_MARK)];
+                let forwarded_replies = mark.into_iter().fold(rule(), OverrideRule::with);
+                steps.push(
+                    replies
+                        .chain(udp_replies)
+                        .chain([forwarded_replies])
+                        .map(|rule| rule.to_table(MAIN_TABLE))
+                        .collect(),
+                );
                 steps.push(to_host.map(|rule| rule.to_table(WAY_OUT_TABLE)).collect());
                 steps.push(vec![rule().with(RuleAttribute::SuppressPrefixLen(0)).to_table(MAIN_TABLE)]);
                 steps.push(vec![rule().with(unless_by_bridge).to_table(MAIN_TABLE)]);

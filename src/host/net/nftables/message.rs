@@ -44,6 +44,7 @@ const NFTA_PAYLOAD_OFFSET: u16 = 3;
 const NFTA_PAYLOAD_LEN: u16 = 4;
 const NFTA_META_DREG: u16 = 1;
 const NFTA_META_KEY: u16 = 2;
+const NFTA_META_SREG: u16 = 3;
 const NFTA_CMP_SREG: u16 = 1;
 const NFTA_CMP_OP: u16 = 2;
 const NFTA_CMP_DATA: u16 = 3;
@@ -68,6 +69,8 @@ const NFTA_LOOKUP_SET: u16 = 1;
 const NFTA_LOOKUP_SREG: u16 = 2;
 const NFTA_CT_DREG: u16 = 1;
 const NFTA_CT_KEY: u16 = 2;
+const NFTA_CT_DIRECTION: u16 = 3;
+const CT_DIRECTION_ORIGINAL: u8 = 0;
 const NFTA_BITWISE_SREG: u16 = 1;
 const NFTA_BITWISE_DREG: u16 = 2;
 const NFTA_BITWISE_LEN: u16 = 3;
@@ -207,15 +210,36 @@ fn load_field((header, offset): PacketField, length: usize) -> Vec<u8> {
 
 /// Matches if conntrack's state is one of `bits`.
 pub(in crate::host) fn has_ct_state(bits: u32) -> Vec<u8> {
-    let none = 0_u32.to_ne_bytes();
-    let mask = [
+    [load_ct(libc::NFT_CT_STATE), and_xor(bits, 0), compare_register(libc::NFT_CMP_NEQ, &0_u32.to_ne_bytes())].concat()
+}
+
+/// Matches if the connection's first packet had this destination, before any DNAT.
+pub(in crate::host) fn was_sent_to(address: IpAddr) -> Vec<u8> {
+    let load = [
+        number(NFTA_CT_DREG, libc::NFT_REG_1),
+        number(NFTA_CT_KEY, libc::NFT_CT_DST),
+        attribute(NFTA_CT_DIRECTION, &[CT_DIRECTION_ORIGINAL]),
+    ];
+    [expression("ct", &load), compare_register(libc::NFT_CMP_EQ, &octets(address))].concat()
+}
+
+/// Sets `bits` in the packet's mark, and keeps the others.
+pub(in crate::host) fn set_mark_bits(bits: u32) -> Vec<u8> {
+    let mark =
+        |register| expression("meta", &[number(register, libc::NFT_REG_1), number(NFTA_META_KEY, libc::NFT_META_MARK)]);
+    [mark(NFTA_META_DREG), and_xor(!bits, bits), mark(NFTA_META_SREG)].concat()
+}
+
+/// Replaces the number in the register by `number & mask ^ xor`.
+fn and_xor(mask: u32, xor: u32) -> Vec<u8> {
+    let attributes = [
         number(NFTA_BITWISE_SREG, libc::NFT_REG_1),
         number(NFTA_BITWISE_DREG, libc::NFT_REG_1),
-        number(NFTA_BITWISE_LEN, none.len() as c_int),
-        nested(NFTA_BITWISE_MASK, &[attribute(NFTA_DATA_VALUE, &bits.to_ne_bytes())]),
-        nested(NFTA_BITWISE_XOR, &[attribute(NFTA_DATA_VALUE, &none)]),
+        number(NFTA_BITWISE_LEN, size_of::<u32>() as c_int),
+        nested(NFTA_BITWISE_MASK, &[attribute(NFTA_DATA_VALUE, &mask.to_ne_bytes())]),
+        nested(NFTA_BITWISE_XOR, &[attribute(NFTA_DATA_VALUE, &xor.to_ne_bytes())]),
     ];
-    [load_ct(libc::NFT_CT_STATE), expression("bitwise", &mask), compare_register(libc::NFT_CMP_NEQ, &none)].concat()
+    expression("bitwise", &attributes)
 }
 
 pub(in crate::host) fn has_ct_direction(direction: u8) -> Vec<u8> {

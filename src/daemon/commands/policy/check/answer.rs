@@ -98,6 +98,16 @@ pub(super) fn bypass_decision(
     Some(api::PolicyDecision { allowed: true, reason, ..Default::default() })
 }
 
+/// The answer for a refused connection between two containers that are both on Docker's own network `bridge` too.
+pub(super) fn shared_bridge_decision(check: &api::PolicyCheck, target: &Target, bridge: &str) -> api::PolicyDecision {
+    let reason = format!(
+        "{} can bypass the rules, because both containers are also on Docker's network {bridge}: disconnect one of \
+         them from it, or make it a vxmesh network",
+        connection_text(check, target)
+    );
+    api::PolicyDecision { allowed: true, reason, ..Default::default() }
+}
+
 /// `CLIENT -> SERVER:PORT`.
 fn connection_text(check: &api::PolicyCheck, target: &Target) -> String {
     match check.direction {

@@ -23,7 +23,7 @@ use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
 use vxmesh_datapath::core::policy::{Action, Direction, Peer, Rule, RuleSpec, Subject, Target};
 
-use self::answer::{bridge_decision, bypass_decision, decision};
+use self::answer::{bridge_decision, bypass_decision, decision, shared_bridge_decision};
 use self::paths::{containers_of, paths_to_peer};
 use self::ruling::judge_paths;
 use super::bridges::Enforcement;
@@ -41,7 +41,7 @@ impl Control {
         let Target { peer, ports } = one_target(&self.lock().node, check)?;
         let timeout = check.lookup_timeout_ms.map_or(Duration::MAX, Duration::from_millis);
         let domain_addresses = self.resolve_if_domain(&subjects, &peer, timeout);
-        // Containers reach each other only through vxmesh, so no host needs to be asked about that.
+        // For a container as the peer, only a bridge that both are on matters, and only after a refusal.
         let is_container = matches!(peer, Peer::Name(_) | Peer::Label(..));
         let enforcement = if is_container { Enforcement::default() } else { self.enforcement_for(&subjects) };
         let mut bridged = self.bridged_among(&subjects);
@@ -86,7 +86,12 @@ impl Control {
             let warnings = subjects.iter().flat_map(|it| state.node.warnings_on_ingress_ports(it, vec![ports]));
             decision.warnings.extend(warnings.into_set());
         }
-        Ok(decision)
+
+        let refused_pairs = if is_container && !decision.allowed { paths.container_pairs() } else { BTreeSet::new() };
+        drop(state);
+        Ok(self
+            .shared_bridge(&refused_pairs)
+            .map_or(decision, |bridge| shared_bridge_decision(check, &target, &bridge)))
     }
 
     /// The endpoints at either end of a check whose link-local addresses do not count. Blocks.

@@ -9,7 +9,7 @@ use vxmesh_datapath::core::plan::EgressDenyList;
 use vxmesh_datapath::core::policy::Attempt;
 
 use super::paths::{NO_PORT, source_for};
-use crate::daemon::shared::policy_view::closed_to;
+use crate::daemon::shared::policy_view::{closed_to, guarded_destination};
 use crate::daemon::shared::state::DaemonState;
 
 /// Explains why a client outside is refused although the rules allow its address: the container lacks its family.
@@ -47,6 +47,9 @@ pub(super) fn egress_obstacle(
     let deny_list = deny_list_of_host(state, interface);
     let to = SocketAddr::new(ip, port);
     let from = source_for(interface, ip).unwrap_or(ip);
+    if deny_list.is_guarded(to, protocol) {
+        return Some(guarded_destination(to));
+    }
     if deny_list.allow_from(from, to, protocol) {
         let rule = deny_list.refusing_docker_rule(from, to, protocol)?;
         return Some(format!("this host's firewall has the rule `{rule}`"));
@@ -73,6 +76,7 @@ fn deny_list_of_host(state: &DaemonState, interface: &EndpointRecord) -> EgressD
     if let EndpointLocation::Vtep(vtep) = interface.holder {
         deny_list.own = vec![vtep];
         deny_list.allowed = Vec::new();
+        deny_list.guarded_addresses.clear();
     }
     deny_list
 }

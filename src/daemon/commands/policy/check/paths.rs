@@ -84,6 +84,15 @@ impl<'a> PeerPaths<'a> {
 }
 
 impl PeerPaths<'_> {
+    /// The subject's and the peer's endpoint of each path between two containers.
+    pub(super) fn container_pairs(&self) -> BTreeSet<[Id; 2]> {
+        let mut pairs = BTreeSet::new();
+        for path in self.groups.iter().flat_map(|group| &group.paths) {
+            pairs.extend(path.other.endpoints.iter().map(|other| [path.interface.id, other.id]));
+        }
+        pairs
+    }
+
     /// The endpoints at both ends of the link-local paths.
     pub(super) fn link_local_ends(&self) -> BTreeSet<Id> {
         let mut ends = BTreeSet::new();

@@ -2,23 +2,26 @@
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
 
 use vxmesh_controlplane::node::BridgePorts;
 use vxmesh_controlplane::tables::{Id, Protocol, listed};
-use vxmesh_datapath::core::policy::{EndpointPolicy, RefusedClients, refused_clients};
+use vxmesh_datapath::core::policy::RefusedClients;
 
 use super::super::reply_routes::ranges;
 use super::filters;
 use super::find::{BridgeFinder, DockerBridge};
-use super::needs::{BridgeNeeds, RuleReach};
+use super::needs::{BridgeNeeds, IngressRules, RuleReach};
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::host::error::Error;
 use crate::host::helper::filter_rules::{AddressFilter, AddressRule, FilterHook};
 use crate::host::net::address_filter::{KeptFilter, has_filter_here, remove_filter_here};
 use crate::host::net::netlink::{MovedTraffic, Netlink, ReplyPorts, RouteOverride, WayOut, can_route_by_port};
 use crate::host::sandbox::netns::Namespace;
-use crate::host::sandbox::sockets::has_tcp_connection_here;
+use crate::host::sandbox::sockets::has_connection_here;
 
+/// Reading a namespace's sockets takes milliseconds, and a connection may last as long as its container.
+const SOCKET_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 const OWN_RULES_REMEDY: &str = "only a network has these rules, so give them to the container or its service";
 
 /// What is in force in one container.
@@ -26,7 +29,11 @@ const OWN_RULES_REMEDY: &str = "only a network has these rules, so give them to 
 pub(in crate::daemon) struct BridgeGuard {
     finder: BridgeFinder,
     refused: ClientVerdicts,
+    /// What `refused` was made from.
+    judged_by: Option<IngressRules>,
     moved: MovedTraffic,
+    /// When to look again whether [`MovedTraffic::OpenConnections`] has any.
+    next_socket_scan: Option<Instant>,
     /// Whether a VPN, a gateway container or another driver has the container's way out.
     has_own_way_out: bool,
     /// The interface on a bridge that has a default route.
@@ -73,13 +80,15 @@ impl BridgeGuard {
         self.is_installed
     }
 
-    /// Judges the outside clients by new `needs`.
+    /// Derives what follows from new `needs`, or from new bridges, without entering the namespace.
     pub(in crate::daemon) fn prepare(&mut self, needs: Option<&BridgeNeeds>) {
-        self.refused = ClientVerdicts::default();
-        if let Some(needs) = needs.filter(|needs| !needs.ingress_policies.is_empty()) {
-            let policies: Vec<&EndpointPolicy> = needs.ingress_policies.iter().map(|policy| &*policy.0).collect();
-            self.refused =
-                refused_clients(&policies, &needs.lan).map_or(ClientVerdicts::TooMany, ClientVerdicts::Refused);
+        // Most containers with rules have no bridge, and a blocklist takes a while to judge.
+        let is_on_bridge = |needs: &&BridgeNeeds| needs.has_docker_ports() || !self.finder.bridges.is_empty();
+        let rules = needs.filter(is_on_bridge).and_then(|needs| needs.ingress_rules.as_ref());
+        if rules != self.judged_by.as_ref() {
+            let refused = rules.map_or(Some(Vec::new()), IngressRules::refused_clients);
+            self.refused = refused.map_or(ClientVerdicts::TooMany, ClientVerdicts::Refused);
+            self.judged_by = rules.cloned();
         }
         self.derive_host_rules(needs);
     }
@@ -95,7 +104,7 @@ impl BridgeGuard {
         ours: &[u32],
     ) -> Result<(), Error> {
         if self.finder.look(netlink, host)? {
-            self.derive_host_rules(needs);
+            self.prepare(needs);
         }
         if self.finder.bridges.is_empty() && !self.is_installed {
             return Ok(());
@@ -123,7 +132,7 @@ impl BridgeGuard {
         netlink.sync_route_override(&self.route_override(needs, egress, &ways_out))?;
 
         // Look only now, when new connections take the bridge again.
-        if self.moved == MovedTraffic::OpenConnections && !has_connection_by(&ways_out, netlink)? {
+        if self.take_socket_scan() && !has_connection_by(&ways_out, netlink)? {
             self.moved = MovedTraffic::Nothing;
             netlink.sync_route_override(&self.route_override(needs, egress, &ways_out))?;
         }
@@ -137,6 +146,19 @@ impl BridgeGuard {
     pub(in crate::daemon) fn withdraw() -> Result<(), Error> {
         let unfiltered = remove_filter_here();
         Netlink::open()?.sync_route_override(&RouteOverride::default()).and(unfiltered)
+    }
+
+    /// Whether it is time to look for the connections that keep the routing rules.
+    fn take_socket_scan(&mut self) -> bool {
+        if self.moved != MovedTraffic::OpenConnections {
+            self.next_socket_scan = None;
+            return false;
+        }
+        let is_due = self.next_socket_scan.is_none_or(|at| at <= Instant::now());
+        if is_due {
+            self.next_socket_scan = Some(Instant::now() + SOCKET_SCAN_INTERVAL);
+        }
+        is_due
     }
 
     fn bridges_within(&self, reach: RuleReach) -> impl Iterator<Item = &DockerBridge> {
@@ -172,7 +194,10 @@ impl BridgeGuard {
                 _ => filters::neighbours_only(bridge, FilterHook::Input),
             });
         }
-        self.filter.sync(AddressFilter { rules });
+
+        let addresses = self.bridges_within(egress).flat_map(|bridge| &bridge.attached.addresses);
+        let marks_replies_from = addresses.map(|address| address.addr()).collect();
+        self.filter.sync(AddressFilter { rules, marks_replies_from });
     }
 
     /// The published ports at which the rules refuse somebody, if there is no filter to do that.
@@ -256,6 +281,12 @@ impl BridgeGuard {
     /// The addresses of the other containers on the bridges, to which no rule applies.
     pub(in crate::daemon) fn neighbours(&self) -> Vec<RangeInclusive<IpAddr>> {
         self.finder.bridges.iter().flat_map(DockerBridge::neighbours).flatten().collect()
+    }
+
+    /// The container's addresses on the bridges where its ingress rules apply.
+    pub(in crate::daemon) fn guarded_addresses(&self, needs: &BridgeNeeds) -> Vec<IpAddr> {
+        let bridges = self.bridges_within(needs.ingress);
+        bridges.flat_map(|bridge| &bridge.attached.addresses).map(|address| address.addr()).collect()
     }
 
     /// The indexes of the container's interfaces on bridges.
@@ -346,10 +377,10 @@ fn port_list(ports: &[ReplyPorts]) -> String {
     }))
 }
 
-/// Whether the calling thread's namespace has a TCP connection through the gateway of one of `ways_out`.
+/// Whether the calling thread's namespace has a connected socket that sends through the gateway of one of `ways_out`.
 fn has_connection_by(ways_out: &[WayOut], netlink: &Netlink) -> Result<bool, Error> {
     let routes = netlink.routes()?;
-    has_tcp_connection_here(&|own, peer| {
+    has_connection_here(&|own, peer| {
         let mut ways = ways_out.iter().filter(|way| way.address == own);
         ways.any(|way| !routes.iter().any(|it| it.index == Some(way.link.index) && it.destination.contains(&peer)))
     })

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::node::{Attachment, BridgePorts, EngineLabels, NodeState};
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
-use vxmesh_datapath::core::policy::{Direction, EndpointPolicy, LanSubnets, Subject};
+use vxmesh_datapath::core::policy::{Direction, EndpointPolicy, LanSubnets, RefusedClients, Subject, refused_clients};
 
 /// The bridges on which the rules of one direction apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,25 +27,38 @@ pub(in crate::daemon) struct BridgeNeeds {
     pub(super) is_paused: bool,
     /// The endpoints with egress, the preferred one first.
     pub(super) ways_out: Vec<Id>,
-    /// Those of the endpoints that outside clients could use. Empty unless each of them restricts ingress.
-    pub(super) ingress_policies: Vec<ComparedPolicy>,
-    pub(super) lan: LanSubnets,
-    /// Empty without `ingress_policies`, since each new bridge of Docker adds one.
+    /// `None` unless the rules restrict ingress.
+    pub(super) ingress_rules: Option<IngressRules>,
+    /// Empty without `ingress_rules`, since each new bridge of Docker adds one.
     pub(super) host_addresses: Vec<IpAddr>,
     pub(super) ports: Vec<BridgePorts>,
 }
 
-/// Equal to another if it was compiled from the same rules.
-#[derive(Debug)]
-pub(super) struct ComparedPolicy(pub(super) Arc<EndpointPolicy>);
+/// What decides about outside clients. Equal to another if it was compiled from the same rules.
+#[derive(Clone, Debug)]
+pub(super) struct IngressRules {
+    /// Those of the endpoints that such clients could use.
+    policies: Vec<Arc<EndpointPolicy>>,
+    lan: LanSubnets,
+}
 
-impl PartialEq for ComparedPolicy {
-    fn eq(&self, other: &ComparedPolicy) -> bool {
-        self.0.is_same(&other.0)
+impl PartialEq for IngressRules {
+    fn eq(&self, other: &IngressRules) -> bool {
+        let mut pairs = self.policies.iter().zip(&other.policies);
+        self.lan == other.lan
+            && self.policies.len() == other.policies.len()
+            && pairs.all(|(own, other)| own.is_same(other))
     }
 }
 
-impl Eq for ComparedPolicy {}
+impl Eq for IngressRules {}
+
+impl IngressRules {
+    /// `None` if they are too many to list.
+    pub(super) fn refused_clients(&self) -> Option<Vec<RefusedClients>> {
+        refused_clients(&Vec::from_iter(self.policies.iter().map(Arc::as_ref)), &self.lan)
+    }
+}
 
 impl BridgeNeeds {
     pub(in crate::daemon) fn has_docker_ports(&self) -> bool {
@@ -85,8 +98,10 @@ impl BridgeNeeds {
         // As in `policy check`, a client is admitted if any of the networks admits it.
         let ingress = reaches(Direction::Ingress).min()?;
 
-        let restricting = deciding.iter().filter(|_| ingress != RuleReach::Nowhere);
-        let policies = restricting.filter_map(|endpoint| tables.compile_policy(endpoint));
+        let ingress_rules = (ingress != RuleReach::Nowhere).then(|| IngressRules {
+            policies: deciding.iter().filter_map(|endpoint| tables.compile_policy(endpoint)).map(Arc::new).collect(),
+            lan: tables.lan().clone(),
+        });
         let vtep = tables.underlay().vtep;
         let host_addresses = tables.own_addresses().iter().chain([&vtep]).filter(|_| ingress != RuleReach::Nowhere);
         Some(BridgeNeeds {
@@ -94,8 +109,7 @@ impl BridgeNeeds {
             ingress: if is_paused { RuleReach::AllBridges } else { ingress },
             is_paused,
             ways_out: ways_out.iter().map(|(endpoint, _)| endpoint.id).collect(),
-            ingress_policies: policies.map(|policy| ComparedPolicy(Arc::new(policy))).collect(),
-            lan: tables.lan().clone(),
+            ingress_rules,
             host_addresses: host_addresses.copied().collect(),
             // An endpoint that has just joined knows none yet.
             ports: all

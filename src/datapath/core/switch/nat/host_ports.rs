@@ -22,6 +22,7 @@ pub(super) fn may_leave(plan: &Plan, egress: &Egress, from: Option<ForwardTarget
 
     let Some(ForwardTarget::Port(port)) = from else { return false };
     egress.rules.is_host_service(outside)
+        && !egress.rules.is_guarded(outside, protocol)
         && plan.policy(port).is_some_and(|policy| policy.opens_host_port(protocol, outside.port()))
 }
 
