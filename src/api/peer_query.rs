@@ -61,7 +61,8 @@ pub(crate) enum PeerQuery {
     ContainersChanged,
     /// Has the receiver put its rules in force in its containers' namespaces. Returns its [`EnforcementReport`]s.
     EnforceRules,
-    /// Returns the name of a network of Docker's own that both of some pair of the receiver's endpoints are on, or `null`.
+    /// Returns the name of a network of Docker's own that both of some pair of the receiver's endpoints are on, or
+    /// `null`.
     SharedBridge { pairs: Vec<[Id; 2]> },
 }
 

@@ -28,7 +28,8 @@ impl BridgeLab {
     fn on(underlay: Underlay, host: Host) -> BridgeLab {
         let server = Host::without_engine(&underlay, 9);
         server.run("for port in 81 82; do busybox httpd -p 0.0.0.0:$port -h /run/image/www; done");
-        underlay.run("ip address add 192.0.2.66/24 dev br0; for n in 66 254; do ip address add 2001:db8::$n/64 dev br0 nodad; done");
+        underlay.run("ip address add 192.0.2.66/24 dev br0");
+        underlay.run("for n in 66 254; do ip address add 2001:db8::$n/64 dev br0 nodad; done");
         host.run("ip address add 2001:db8::1/64 dev eth0 nodad; busybox httpd -p 81 -h /run");
 
         host.start_vxmesh();

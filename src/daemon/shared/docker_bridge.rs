@@ -1,6 +1,6 @@
 //! Finds the containers whose IPv4 egress and published ports Docker has given to a bridge. Unless their host says
-//! that it enforces their rules there, a diagnosis must not judge that traffic. Also finds those that have lost the bridge
-//! to a neighbour.
+//! that it enforces their rules there, a diagnosis must not judge that traffic. Also finds those that have lost the
+//! bridge to a neighbour.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

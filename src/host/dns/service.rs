@@ -150,8 +150,8 @@ impl DnsResponder {
         verdict
     }
 
-    /// Answers with [`DnsResponder::engine_addresses`] first, and then from the client's `view`. The former open nothing
-    /// in the firewall, even if a rule by domain name allows the name.
+    /// Answers with [`DnsResponder::engine_addresses`] first, and then from the client's `view`. The former open
+    /// nothing in the firewall, even if a rule by domain name allows the name.
     fn answer(
         &self,
         client: &DnsClient,
@@ -168,8 +168,8 @@ impl DnsResponder {
         dns::answer(view, transport, message, seed)
     }
 
-    /// The addresses for a container's link. Where rules have blocked Docker's resolver, also those for a name on one of
-    /// Docker's own networks.
+    /// The addresses for a container's link. Where rules have blocked Docker's resolver, also those for a name on one
+    /// of Docker's own networks.
     fn engine_addresses(&self, client: &DnsClient, message: &[u8]) -> Option<Vec<IpAddr>> {
         let DnsClient::Sandbox(sandbox) = client else { return None };
         let linked = self.engine_names.resolve_link(*sandbox, message);

@@ -38,7 +38,8 @@ impl Enforcement {
 }
 
 impl Control {
-    /// Puts this host's rules in force in its containers' namespaces, and reports on the containers that have any. Blocks.
+    /// Puts this host's rules in force in its containers' namespaces, and reports on the containers that have any.
+    /// Blocks.
     pub(in crate::daemon) fn enforce_rules_here(&self) -> Vec<EnforcementReport> {
         self.sandboxes.sync();
 
@@ -54,8 +55,8 @@ impl Control {
         self.sandboxes.reports()
     }
 
-    /// Waits until the changed rules of `subjects` are in force beside Docker's bridges, on all hosts that answer. Without
-    /// subjects, any rule may have changed. Returns a warning for each place where they do not hold. Blocks.
+    /// Waits until the changed rules of `subjects` are in force beside Docker's bridges, on all hosts that answer.
+    /// Without subjects, any rule may have changed. Returns a warning for each place where they do not hold. Blocks.
     pub(in crate::daemon) fn await_enforcement(&self, subjects: &[Subject]) -> Vec<String> {
         let endpoints: BTreeSet<Id> = {
             let node = &self.lock().node;
@@ -151,7 +152,8 @@ fn unconfirmed_hosts(node: &NodeState, endpoints: &BTreeSet<Id>, enforcement: &E
     let old = names(&|host| !can_enforce(node, host));
     if !old.is_empty() {
         warnings.push(format!(
-            "containers on {old} can bypass the rules through Docker's bridge, because vxmesh 0.10 runs there: upgrade it"
+            "containers on {old} can bypass the rules through Docker's bridge, because vxmesh 0.10 runs there: \
+             upgrade it"
         ));
     }
     let silent = names(&|host| enforcement.silent_hosts.contains(host));

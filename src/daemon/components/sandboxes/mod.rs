@@ -477,7 +477,8 @@ impl SandboxVisitor {
     }
 }
 
-/// Removes the guard of a sandbox that has lost its last endpoint. Its container may go on running, on Docker's bridges.
+/// Removes the guard of a sandbox that has lost its last endpoint. Its container may go on running, on Docker's
+/// bridges.
 fn withdraw_guard(id: NamespaceId, sandbox: &KnownSandbox) {
     let Some(place) = sandbox.place.as_ref().filter(|_| sandbox.guard.is_installed()) else { return };
     let withdrawn = netns::find(place, id).and_then(|found| found.map_or(Ok(()), |it| it.run(BridgeGuard::withdraw)));

@@ -64,8 +64,8 @@ impl SandboxLimits {
     }
 
     /// An interface that can lead out of the container, has none of its endpoints' `macs`, and none of the indexes of
-    /// those `on_docker_bridges`. A bridge in the container, as of Docker in Docker, leads inwards, and its ports have no
-    /// addresses.
+    /// those `on_docker_bridges`. A bridge in the container, as of Docker in Docker, leads inwards, and its ports have
+    /// no addresses.
     pub(super) fn find_foreign(
         &self,
         netlink: &Netlink,

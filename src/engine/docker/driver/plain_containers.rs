@@ -34,7 +34,8 @@ impl DockerDriver {
         container_id::find(sandbox).is_some_and(|id| self.is_plain(&ContainerId::new(id), joining))
     }
 
-    /// Whether the container with this namespace is identified, is only starting, and may be on further networks. Blocks.
+    /// Whether the container with this namespace is identified, is only starting, and may be on further networks.
+    /// Blocks.
     pub(crate) fn may_start_on_bridge(&self, sandbox: &Path) -> bool {
         let identified = if self.api.is_before_docker_28() { None } else { container_id::find(sandbox) };
         identified.is_some_and(|id| {

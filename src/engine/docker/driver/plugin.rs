@@ -190,8 +190,8 @@ impl DockerDriver {
         Ok(())
     }
 
-    /// EndpointOperInfo, to which vxmesh has nothing to say. But dockerd calls it whenever it has connected the container
-    /// to a network of any driver, and since Docker 28 the container's process waits for the answer.
+    /// EndpointOperInfo, to which vxmesh has nothing to say. But dockerd calls it whenever it has connected the
+    /// container to a network of any driver, and since Docker 28 the container's process waits for the answer.
     fn operational_info(&self, endpoint: &messages::DriverEndpointRequest) -> Result<Value, Error> {
         self.control.guard_bridges_of(&ids::endpoint(&endpoint.id))?;
         Ok(json!({ "Value": {} }))

@@ -302,7 +302,21 @@ async fn a_new_container_waits_for_its_description_if_the_name_may_be_its_link()
     names.expect_links(["wiki".to_owned()].into());
     assert!(names.is_undecided(FRONT, &query("wiki")));
     assert!(names.settle_engine_names(FRONT, &query("wiki")).now_or_never().is_none());
-    assert!(names.settle_engine_names(FRONT, &query("app")).now_or_never().is_some());
+    assert!(names.settle_engine_names(FRONT, &query("example.org")).now_or_never().is_some());
+}
+
+#[tokio::test]
+async fn in_place_of_dockers_resolver_the_names_on_a_bridge_are_answered_in_its_order() {
+    let local = Some(vec![LOCAL_ADDRESS.parse().unwrap()]);
+    let resolve = |networks, name| front_among(networks).resolve_on_bridge(FRONT, &query(name));
+
+    assert_eq!(resolve(&["cloud", "proxy"], "app"), local);
+    assert_eq!(resolve(&["proxy", "cloud"], "app"), None);
+    assert_eq!(resolve(&["proxy", "cloud"], "app.cloud"), local);
+    assert_eq!(resolve(&["proxy"], "app.cloud"), None);
+
+    // A container that is not described yet would get no answer, or that of another network.
+    assert!(front_among(&[]).settle_engine_names(FRONT, &query("app")).now_or_never().is_none());
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! A firewall in one namespace that judges packets by the other end's address.
 //!
-//! Each packet of a connection's client is judged, so new rules also end the connections that they refuse. A packet that
-//! passes still meets the namespace's other firewalls.
+//! Each packet of a connection's client is judged, so new rules also end the connections that they refuse. A packet
+//! that passes still meets the namespace's other firewalls.
 //!
 //! | file | contents |
 //! | --- | --- |

@@ -162,8 +162,8 @@ impl Netlink {
         }
     }
 
-    /// Whether the container has chosen its own way out, which may need its `bridges`: a VPN, a gateway container there,
-    /// or an interface of another driver. `ours` are the indexes of vxmesh's interfaces.
+    /// Whether the container has chosen its own way out, which may need its `bridges`: a VPN, a gateway container
+    /// there, or an interface of another driver. `ours` are the indexes of vxmesh's interfaces.
     pub(crate) fn has_own_way_out(&self, bridges: &[BridgeLink], ours: &[u32]) -> Result<bool, Error> {
         for family in IpFamily::BOTH {
             if self.list_rules(family.all_addresses().addr())?.iter().any(is_foreign_rule) {
@@ -184,8 +184,8 @@ impl Netlink {
 }
 
 impl RouteOverride<'_> {
-    /// The rules of one family, in their order. The first has the lowest of [`OVERRIDE_PRIORITIES`], because a rule that
-    /// another program adds gets the next lower priority, and must not pass for ours.
+    /// The rules of one family, in their order. The first has the lowest of [`OVERRIDE_PRIORITIES`], because a rule
+    /// that another program adds gets the next lower priority, and must not pass for ours.
     fn rules(&self, family: IpFamily) -> Vec<RuleMessage> {
         let is_of_family = |ip: &IpAddr| IpFamily::of(*ip) == family;
         let own = self.bridges.iter().flat_map(|bridge| &bridge.addresses).map(IpNet::addr);

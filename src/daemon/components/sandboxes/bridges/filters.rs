@@ -14,7 +14,8 @@ use crate::host::helper::filter_rules::{AddressRule, FilterHook};
 
 /// Lets connections on a bridge begin only with the neighbours, and not even with the host.
 ///
-/// For outbound ones, routing rules alone would not do: any program can bind a socket to the interface, or to its address.
+/// For outbound ones, routing rules alone would not do: any program can bind a socket to the interface, or to its
+/// address.
 pub(super) fn neighbours_only(bridge: &DockerBridge, hook: FilterHook) -> Vec<AddressRule> {
     let mut rules = Vec::from_iter(bridge.neighbours().into_iter().map(|peers| on_bridge(bridge, hook, peers, true)));
     // Also by IPv6 if the container has only a link-local address, at which the host would answer.

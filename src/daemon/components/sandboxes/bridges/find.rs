@@ -29,8 +29,8 @@ impl DockerBridge {
         reach == RuleReach::AllBridges || (reach == RuleReach::GatewayBridge && self.is_gateway_bridge)
     }
 
-    /// The addresses of the other containers in each of the bridge's subnets. `docker_gwbridge` has none: its containers
-    /// share no network. The host also answers at a subnet's first and last address.
+    /// The addresses of the other containers in each of the bridge's subnets. `docker_gwbridge` has none: its
+    /// containers share no network. The host also answers at a subnet's first and last address.
     pub(super) fn neighbours(&self) -> Vec<Vec<RangeInclusive<IpAddr>>> {
         let subnets = self.attached.addresses.iter().filter(|_| !self.is_gateway_bridge);
         subnets.map(|subnet| addresses_between(*subnet, &self.attached.host_addresses)).collect()

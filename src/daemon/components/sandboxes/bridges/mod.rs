@@ -2,7 +2,7 @@
 //!
 //! | traffic on a bridge | what happens under rules |
 //! | --- | --- |
-//! | to the outside, and to the host | an `ip rule` sends it through vxmesh; a filter refuses what still takes the bridge |
+//! | to the outside, and to the host | an `ip rule` sends it through vxmesh, and a filter closes the bridge |
 //! | from the outside | a filter in the container judges the client's address |
 //! | through docker-proxy or masquerading, which hide the client | a filter on the host does |
 //! | from the host, and with the other containers there | it passes |

@@ -13,8 +13,8 @@ use vxmesh_datapath::core::policy::{Direction, EndpointPolicy, LanSubnets, Refus
 pub(super) enum RuleReach {
     /// The rules close nothing.
     Nowhere,
-    /// Only a network has rules. `docker_gwbridge` stands in for that network's gateway, but any other bridge is a network
-    /// of its own.
+    /// Only a network has rules. `docker_gwbridge` stands in for that network's gateway, but any other bridge is a
+    /// network of its own.
     GatewayBridge,
     AllBridges,
 }
