@@ -15,8 +15,13 @@ use crate::engine::docker::state::DockerDriver;
 impl DockerDriver {
     /// The heirs among the containers that dockerd has listed or described.
     pub(crate) fn heirs(&self) -> BTreeSet<ContainerId> {
-        let sources = self.containers().rule_sources();
+        let mut sources = self.containers().rule_sources();
         self.control.read_node(|node, _| {
+            // On most hosts there is nothing to inherit, and the search below scans the tables under the lock.
+            if !node.compose.has_rules() {
+                sources.retain(|(_, source)| !matches!(source, RuleSource::Predecessors(_)));
+            }
+
             let new = node.new_containers(sources.iter().map(|(id, _)| &**id).collect());
             let heirs = sources.iter().filter(|(id, source)| new.contains(&**id) && has_rules(node, source));
             heirs.map(|(id, _)| id.clone()).into_set()
