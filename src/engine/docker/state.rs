@@ -58,6 +58,8 @@ pub(super) struct DockerDriverState {
     pub(super) network_settings: BTreeMap<Id, NetworkSettings>,
     /// Whether each network of any driver is internal, as dockerd has last listed them.
     pub(super) is_internal: BTreeMap<DockerNetworkId, bool>,
+    /// The ids of the networks that lead to no LAN, by name, as dockerd has last listed them for Join.
+    pub(super) networks_without_lan: BTreeMap<String, DockerNetworkId>,
     /// The plain containers that have vxmesh as their gateway beside macvlan, as `driver::macvlan` stores them.
     pub(super) macvlan_gateways: BTreeSet<String>,
     /// Endpoints between CreateEndpoint and Join.

@@ -46,6 +46,7 @@ pub(crate) struct GatewayNetwork {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct NetworkMembers {
+    name: String,
     #[serde(deserialize_with = "nullable")]
     containers: BTreeMap<String, NetworkMember>,
 }
@@ -123,16 +124,12 @@ impl DockerDriver {
         }
     }
 
-    /// The joining container, and whether it needs the gateway. `None` if dockerd has no network that could take it.
+    /// The joining container, and whether it needs the gateway. `None` if dockerd does not list it.
     async fn container_that_needs_gateway(
         &self,
         endpoint: &DriverEndpointRequest,
     ) -> Result<Option<(ContainerId, bool)>, DockerApiError> {
         let api = self.api.with_timeout(JOIN_QUERY_TIMEOUT);
-        let networks: Vec<GatewayNetwork> = api.get("/networks").await?;
-        if !networks.iter().any(GatewayNetwork::is_lan) {
-            return Ok(None);
-        }
 
         // An endpoint has its container's name, and is listed from its creation on.
         let members: NetworkMembers = api.get(&format!("/networks/{}", endpoint.network)).await?;
@@ -144,7 +141,33 @@ impl DockerDriver {
         let filters = encode(&json!({ "name": [member.name] }).to_string());
         let listed: Vec<ListedContainer> = api.get(&format!("/containers/json?all=1&filters={filters}")).await?;
         let container = listed.into_iter().map(ContainerInspect::from).find(|listed| listed.name() == member.name);
-        Ok(container.map(|it| (it.id.clone(), lan_in_place_of(&endpoint.network, &it, &networks).is_some())))
+        let Some(container) = container else { return Ok(None) };
+
+        let is_joining = |listed: &&String| **listed == members.name || endpoint.network.starts_with(listed.as_str());
+        let others = Vec::from_iter(container.network_settings.networks.keys().filter(|listed| !is_joining(listed)));
+        if !self.may_include_lan(&others).await {
+            return Ok(Some((container.id, false)));
+        }
+
+        let networks: Vec<GatewayNetwork> = api.get("/networks").await?;
+        let without_lan = networks.iter().filter(|network| !network.is_lan());
+        self.known().networks_without_lan = without_lan.map(|it| (it.name.clone(), it.id.clone())).collect();
+        let needs_gateway = lan_in_place_of(&endpoint.network, &container, &networks).is_some();
+        Ok(Some((container.id, needs_gateway)))
+    }
+
+    /// Whether one of the networks with these names may lead to a LAN. Asks only by id: for a name or for the list of
+    /// networks, a Swarm manager waits for its quorum.
+    async fn may_include_lan(&self, names: &[&String]) -> bool {
+        let api = self.api.with_timeout(JOIN_QUERY_TIMEOUT);
+        for name in names {
+            let Some(id) = self.known().networks_without_lan.get(*name).cloned() else { return true };
+            // Compose may have just replaced the network with one of another driver.
+            if api.get::<GatewayNetwork>(&format!("/networks/{id}")).await.is_err() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether the last Join of the same container on this network has given it the gateway. Before Docker 28, only its
@@ -256,8 +279,50 @@ impl MacvlanCheck {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
+    use axum::Router;
+    use axum::http::{StatusCode, Uri};
+
     use super::*;
-    use crate::engine::docker::testing::listed;
+    use crate::engine::docker::testing::{driver_with_dockerd, listed};
+
+    #[tokio::test]
+    async fn join_lists_the_networks_only_for_a_container_on_an_unknown_one() {
+        // The driver of the container's second network, if it has one, and how often the networks were listed.
+        let state = Arc::new(Mutex::new(("", 0)));
+        let shared = state.clone();
+        let dockerd = Router::new().fallback(async move |uri: Uri| {
+            let (driver, list_count) = &mut *shared.lock().unwrap();
+            let home = json!({ "Id": "1a", "Name": "home", "Driver": "vxmesh" });
+            let other = json!({ "Id": driver, "Name": "other", "Driver": driver, "Options": { "parent": "eth0" } });
+            let joined = if driver.is_empty() { json!({ "home": {} }) } else { json!({ "home": {}, "other": {} }) };
+
+            let answer = match uri.path().rsplit('/').next().unwrap() {
+                "networks" => {
+                    *list_count += 1;
+                    json!([home, other])
+                }
+                "_ping" | "version" => json!({ "ApiVersion": "1.41", "MinAPIVersion": "1.24" }),
+                "1a" => json!({ "Name": "home", "Containers": { "ep-e1": { "Name": "web", "EndpointID": "e1" } } }),
+                "json" => json!([{ "Id": "c1", "Names": ["/web"], "NetworkSettings": { "Networks": joined } }]),
+                id if id == *driver => other,
+                _ => return (StatusCode::NOT_FOUND, "{}".to_owned()),
+            };
+            (StatusCode::OK, answer.to_string())
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let docker = driver_with_dockerd(dir.path(), dockerd);
+        let endpoint = serde_json::from_value(json!({ "NetworkID": "1a", "EndpointID": "e1" })).unwrap();
+
+        for (driver, needs_gateway, list_count) in
+            [("", false, 0), ("bridge", false, 1), ("bridge", false, 1), ("macvlan", true, 2)]
+        {
+            state.lock().unwrap().0 = driver;
+            let found = docker.container_that_needs_gateway(&endpoint).await.unwrap();
+            assert_eq!((found.unwrap().1, state.lock().unwrap().1), (needs_gateway, list_count), "{driver}");
+        }
+    }
 
     /// What Docker 20.10 and 28 do with a bridge in the place of `home`, `proxy` or `proxy6`.
     #[test]
