@@ -97,6 +97,55 @@ mod long {
         follow_the_firewall(&underlay, &host);
     }
 
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn an_unreadable_table_closes_ports_only_while_the_chain_has_rules() {
+        need!(engines::can_run().and_then(|()| support::tool("nft")));
+        let underlay = Underlay::new();
+        let host = Host::start_with(&underlay, 1, Docker::Current);
+        prepare(&underlay, &host, "");
+        host.run(RULES);
+        // nftables refuses a copy that takes a level for each jump.
+        host.run("for n in $(seq 20); do iptables -I DOCKER-USER -s 198.51.100.$n -j admitted; done");
+        host.run(&RUN_DB.replace("busybox web", "busybox httpd -f -h /www"));
+        wait_until("the admitted client reads", || reads(&underlay, ADMITTED));
+
+        host.run("iptables -N other; nft add rule ip filter other ct state vmap '{ established : accept }'");
+        host.wait_problem("docker_user_unchecked", &["incompatible"]);
+        assert!(!reads(&underlay, STRANGER));
+
+        host.run("iptables -F DOCKER-USER");
+        wait_until("the copy is out of force", || reads(&underlay, STRANGER));
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn egress_is_judged_as_from_the_containers_own_bridge_from_the_start() {
+        need!(engines::can_run());
+        let underlay = Underlay::new();
+        let host = Host::start_with(&underlay, 1, Docker::Current);
+        prepare(&underlay, &host, "");
+        host.run("docker network create --subnet 172.30.0.0/24 project");
+        host.run(&format!("iptables -I DOCKER-USER -s 172.30.0.0/24 -d {ADMITTED} -j REJECT"));
+
+        let pings = format!("ping -c 20 -i 0.05 -w 5 {ADMITTED}; ping -c 1 -w 5 {STRANGER}; exec httpd -f");
+        let allowlist = "--label vxmesh.allow=192.0.2.0/24";
+        host.run(&format!("docker create --name db --network shop {allowlist} busybox sh -c '{pings}'"));
+        host.run("docker network connect project db; docker start db");
+        wait_until("both pings end", || host.run("docker logs db").matches("packets transmitted").count() == 2);
+        let log = host.run("docker logs db");
+        assert!(log.contains(" 0 packets received") && log.contains(" 1 packets received"), "{log}");
+
+        // dockerd cannot tell the next daemon the addresses.
+        host.kill_vxmesh();
+        host.run("mv /run/docker.sock /run/hidden.sock");
+        host.start_vxmesh();
+        let exec = "docker --host unix:///run/hidden.sock exec db";
+        host.run(&format!("{exec} ping -c 1 -w 5 {STRANGER}"));
+        host.refuses(&format!("{exec} nc -w 5 {ADMITTED} 80"), "No route to host");
+        host.run("mv /run/hidden.sock /run/docker.sock");
+    }
+
     fn follow_the_firewall(underlay: &Underlay, host: &Host) {
         prepare(underlay, host, "--subnet 10.61.0.0/24 --subnet fd61::/64");
         host.run(RULES);
@@ -110,7 +159,8 @@ mod long {
         a_port_stays_closed_without_its_copy(underlay, host);
 
         // A daemon that has stopped leaves the copy behind.
-        host.run("docker rm --force db; docker network rm shop");
+        host.run("docker rm --force db; vxmesh network rm shop");
+        eventually(host, "! docker network inspect shop");
         host.stop_vxmesh();
         host.run("iptables -N VXMESH-INPUT || true; iptables -I INPUT -j VXMESH-INPUT; vxmesh uninstall docker");
         assert!(!has_copy(host));

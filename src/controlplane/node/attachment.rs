@@ -172,6 +172,9 @@ pub struct Attachment {
     /// The container's ports that Docker has opened.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bridge_ports: Vec<BridgePorts>,
+    /// The addresses of a Docker container on other drivers' networks that are not internal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses_on_other_drivers: Vec<IpAddr>,
     /// Whether the container's traffic on Docker's bridges waits for its labels too. Join must have identified the
     /// container for that, or a label would cost its neighbours their first connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

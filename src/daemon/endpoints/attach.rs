@@ -343,6 +343,7 @@ impl Control {
             engine: false,
             engine_bridge: false,
             bridge_ports: Vec::new(),
+            addresses_on_other_drivers: Vec::new(),
             pauses_bridges: false,
             neighbour_effect: Default::default(),
             host_gateway: false,

@@ -275,6 +275,7 @@ impl Control {
             origin: None,
             engine_bridge: plug.engine_bridge,
             bridge_ports: Vec::new(),
+            addresses_on_other_drivers: Vec::new(),
             pauses_bridges: plug.pauses_bridges,
             neighbour_effect: plug.neighbour_effect.clone(),
             host_gateway: false,

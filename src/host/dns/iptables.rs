@@ -42,7 +42,7 @@ pub(super) fn withdraw() -> Result<(), Error> {
 /// Drops the packets to 127.0.0.11 that are neither for our UDP port, nor our TCP port, nor one of the open `others`.
 pub(super) fn filter(ports: [u16; 2], others: OtherPorts) -> Result<(), Error> {
     // An ACCEPT for another port is the container's own.
-    let mut listed = iptables::dns_rules(IptablesListing::FilterInput)?;
+    let mut listed = iptables::dns_rules(IptablesListing::FilterInput { is_ipv6: false })?;
     listed.retain(|rule| rule.kind == DnsRuleKind::CloseOthers || *rule == ACCEPT_API);
     if others == OtherPorts::Open {
         return delete(&listed);

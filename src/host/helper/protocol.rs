@@ -158,7 +158,9 @@ pub(crate) enum IptablesListing {
     NatOutput,
     /// The chain with the rules of Docker's resolver.
     DockerOutput,
-    FilterInput,
+    FilterInput {
+        is_ipv6: bool,
+    },
     DockerUser {
         is_ipv6: bool,
     },

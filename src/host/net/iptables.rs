@@ -3,17 +3,23 @@
 //! The root helper runs them for a confined daemon: before version 1.8.6, iptables-legacy ignores XTABLES_LOCKFILE, and
 //! only root can open its lock.
 
+use std::fs::File;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use nix::fcntl::OFlag;
 use serde::{Deserialize, Serialize};
 
 use crate::host::error::{Error, failed};
 use crate::host::helper::protocol::{DnsRule, DnsRuleKind, IptablesCall, IptablesListing};
 use crate::host::helper::{self, NamespaceRequest};
 
+/// iptables-legacy replaces a whole table for each change, so all its users must take the same lock.
+const SYSTEM_LOCK: &str = "/run/xtables.lock";
 const LOCK_DIRECTORY: &str = "/run/vxmesh";
+const LOCK_TIMEOUT_SECONDS: &str = "10";
 
 /// How iptables says that a chain, a table or the kernel's netfilter is not there. Its exit status does not tell these
 /// from a lock that it cannot open, and its messages are not translated.
@@ -93,14 +99,20 @@ pub(super) fn restore(is_ipv6: bool, script: &str) -> Result<(), Error> {
 
 fn command(program: &str) -> Command {
     let mut command = Command::new(program);
-    command.arg("--wait");
-    // The default lock file may be read-only for a systemd service, so use one in the daemon's runtime directory, if
-    // that exists.
+    command.args(["--wait", LOCK_TIMEOUT_SECONDS]);
+
+    // /run is read-only for a systemd service, which can open the lock but not create it. Until another program has
+    // done that, use one in the daemon's runtime directory, if that exists.
     let directory = Path::new(LOCK_DIRECTORY);
-    if directory.is_dir() {
+    if directory.is_dir() && !can_open_lock(Path::new(SYSTEM_LOCK)) {
         command.env("XTABLES_LOCKFILE", directory.join("xtables.lock"));
     }
     command
+}
+
+/// Opens or creates a lock file as iptables does.
+fn can_open_lock(path: &Path) -> bool {
+    File::options().read(true).custom_flags(OFlag::O_CREAT.bits()).mode(0o600).open(path).is_ok()
 }
 
 pub(crate) fn program(is_ipv6: bool) -> &'static str {
@@ -108,8 +120,9 @@ pub(crate) fn program(is_ipv6: bool) -> &'static str {
 }
 
 fn is_for_ipv6(call: IptablesCall) -> bool {
-    use IptablesListing::{DockerUser, FilterTable};
-    matches!(call, IptablesCall::List(DockerUser { is_ipv6: true } | FilterTable { is_ipv6: true }))
+    use IptablesListing::{DockerUser, FilterInput, FilterTable};
+    let IptablesCall::List(listing) = call else { return false };
+    matches!(listing, DockerUser { is_ipv6: true } | FilterInput { is_ipv6: true } | FilterTable { is_ipv6: true })
 }
 
 /// Separated by spaces.
@@ -117,7 +130,7 @@ fn arguments(call: IptablesCall) -> String {
     match call {
         IptablesCall::List(IptablesListing::NatOutput) => "--table nat -S OUTPUT".to_owned(),
         IptablesCall::List(IptablesListing::DockerOutput) => "--table nat -S DOCKER_OUTPUT".to_owned(),
-        IptablesCall::List(IptablesListing::FilterInput) => "--table filter -S INPUT".to_owned(),
+        IptablesCall::List(IptablesListing::FilterInput { .. }) => "--table filter -S INPUT".to_owned(),
         IptablesCall::List(IptablesListing::DockerUser { .. }) => "--table filter -S DOCKER-USER".to_owned(),
         IptablesCall::List(IptablesListing::FilterTable { .. }) => "--table filter -S".to_owned(),
         IptablesCall::Insert(rule) => format!("--table {} -I {}", table_of(rule), rule_text(rule)),
@@ -174,5 +187,13 @@ mod tests {
         for foreign in ["-P OUTPUT ACCEPT", &format!("-A DOCKER_OUTPUT {dnat}"), &with_comment] {
             assert_eq!(parse_dns_rule(foreign), None, "{foreign}");
         }
+    }
+
+    #[test]
+    fn a_lock_is_usable_if_it_exists_or_can_be_created() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = dir.path().join("xtables.lock");
+        assert!(can_open_lock(&lock) && lock.exists() && can_open_lock(&lock));
+        assert!(!can_open_lock(&dir.path().join("missing/xtables.lock")));
     }
 }

@@ -269,6 +269,7 @@ pub(super) fn attachment(random: [u8; 32]) -> Attachment {
         engine: false,
         engine_bridge: false,
         bridge_ports: Vec::new(),
+        addresses_on_other_drivers: Vec::new(),
         pauses_bridges: false,
         neighbour_effect: Default::default(),
         host_gateway: false,

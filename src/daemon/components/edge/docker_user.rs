@@ -53,6 +53,7 @@ struct FamilyState {
     covered: BTreeSet<DockerPort>,
     /// `None` before the first sync.
     next_sync: Option<Instant>,
+    last_duration: Duration,
     /// Whether the host has ever had rules. A reload removes them for a moment, and they must apply soon after it.
     has_had_rules: bool,
     failure: Option<String>,
@@ -70,6 +71,8 @@ struct FamilyNeeds {
 struct FoundRules {
     /// Whether the host has chains of vxmesh, or may have.
     has_copy: bool,
+    /// Whether DOCKER-USER has rules that are out of force.
+    lacks_jump: bool,
     egress: Arc<Vec<ForwardRule>>,
     unevaluated: Vec<String>,
     bridges: Vec<(String, IpNet)>,
@@ -211,16 +214,16 @@ impl RulesOfFamily {
     /// were in force stay. Blocks.
     fn sync(&self, shared: &DaemonShared) {
         let _syncing = locked(&self.syncing);
-        let (needs, had_copy) = {
+        let (needs, had_copy, lacked_jump) = {
             let mut state = locked(&self.state);
             let needs = state.needs.clone().unwrap_or_default();
             // The other ports are about to lose their rules, so one that comes back must wait for the next sync.
             state.narrow_to(&needs);
-            (needs, state.found.has_copy)
+            (needs, state.found.has_copy, state.found.lacks_jump)
         };
 
         let began = Instant::now();
-        let synced = shared.own.run(|| apply(self.is_ipv6, &needs, had_copy));
+        let synced = shared.own.run(|| apply(self.is_ipv6, &needs, had_copy, lacked_jump));
 
         let mut state = locked(&self.state);
         state.failure = None;
@@ -239,7 +242,10 @@ impl RulesOfFamily {
         state.tried = needs;
 
         state.has_had_rules |= state.has_rules();
-        let pause = if state.has_had_rules { began.elapsed() * READ_TIME_DIVISOR } else { IDLE_READ_INTERVAL };
+        // One slow sync, which has waited for a reload to end, must not put off the next.
+        let duration = began.elapsed().min(state.last_duration);
+        state.last_duration = began.elapsed();
+        let pause = if state.has_had_rules { duration * READ_TIME_DIVISOR } else { IDLE_READ_INTERVAL };
         state.next_sync = Some(began + pause.min(IDLE_READ_INTERVAL));
     }
 }
@@ -274,22 +280,25 @@ impl FamilyState {
 
 /// Gives the host the copy for the ports of `needs`, and translates the rules for egress. Call this in the host's
 /// namespace.
-fn apply(is_ipv6: bool, needs: &FamilyNeeds, had_copy: bool) -> Result<FoundRules, Error> {
+fn apply(is_ipv6: bool, needs: &FamilyNeeds, had_copy: bool, lacked_jump: bool) -> Result<FoundRules, Error> {
     if !had_copy && !docker_user::has_rules(is_ipv6)? {
         return Ok(FoundRules::default());
     }
 
     let ports = Vec::from_iter(needs.ports.iter().copied());
-    let mut table = docker_user::read_table(is_ipv6)?;
+    // A host that never has the jump must not wait for it in each round.
+    let read = if lacked_jump { docker_user::read_table } else { docker_user::read_settled_table };
+    let mut table = read(is_ipv6)?;
     if docker_user::wanted_copy(&table, &ports)?.script(&table).is_some() {
         docker_user::update_copy(is_ipv6, ports)?;
-        table = docker_user::read_table(is_ipv6)?;
+        table = docker_user::read_settled_table(is_ipv6)?;
     }
 
     let egress = if needs.has_egress { docker_user::egress_rules(&table)? } else { Default::default() };
     let has_copy = table.own_chains().next().is_some();
+    let lacks_jump = table.skips_user_rules();
     let FilterTable { bridges, .. } = table;
-    Ok(FoundRules { has_copy, egress: Arc::new(egress.rules), unevaluated: egress.unevaluated, bridges })
+    Ok(FoundRules { has_copy, lacks_jump, egress: Arc::new(egress.rules), unevaluated: egress.unevaluated, bridges })
 }
 
 /// Applies `rules` to the addresses of one family of all of Docker's containers.
@@ -301,7 +310,7 @@ fn add_containers(
     bridges: &[(String, IpNet)],
 ) {
     for endpoint in state.endpoints_here().filter(|endpoint| state.is_of_docker(&endpoint.id)) {
-        let elsewhere = state.addresses_on_other_drivers.get(&endpoint.id).map_or(&[][..], Vec::as_slice);
+        let elsewhere = state.node.attachments.get(&endpoint.id).map_or(&[][..], |it| &it.addresses_on_other_drivers);
         for own in endpoint.addresses.iter().filter(|address| address.is_ipv6() == is_ipv6) {
             let (bridge, address) = place_on_bridge(*own, elsewhere, bridges);
             filter.containers.insert(*own, ForwardedContainer { bridge, address, rules: rules.clone() });

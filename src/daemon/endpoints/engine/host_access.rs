@@ -76,13 +76,16 @@ impl Control {
         self.lock().containers_with_hidden_clients = names;
     }
 
-    /// Records the addresses that each endpoint's container has on networks of other drivers. Rules in DOCKER-USER know
-    /// the container by those. Blocks.
-    pub(crate) fn set_addresses_on_other_drivers(&self, addresses: BTreeMap<Id, Vec<IpAddr>>) {
-        if self.lock().addresses_on_other_drivers != addresses {
-            self.lock().addresses_on_other_drivers = addresses;
-            self.edge.reconcile();
-        }
+    /// Whether a local endpoint is recorded with other addresses on networks of other drivers than these.
+    pub(crate) fn has_outdated_addresses_on_other_drivers(&self, id: &Id, addresses: &[IpAddr]) -> bool {
+        self.lock().node.attachments.get(id).is_some_and(|it| it.addresses_on_other_drivers != addresses)
+    }
+
+    /// Records the addresses that an endpoint's container has on networks of other drivers. Rules in DOCKER-USER know
+    /// the container by those. This is stored, so that they hold from the start of the next daemon. Blocks.
+    pub(crate) fn set_addresses_on_other_drivers(&self, id: &Id, addresses: Vec<IpAddr>) {
+        self.change_nowait(|state| state.node.change_attachment(id, |it| it.addresses_on_other_drivers = addresses));
+        self.edge.reconcile();
     }
 
     /// The sockets of this host's published ports. Blocks.

@@ -142,6 +142,8 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("docker_user_missed", "port", "8080/tcp"),
     ("docker_user_missed", "rule", "-A DOCKER-USER -i eth0 -j DROP"),
     ("docker_user_missed", "command", "iptables -I INPUT -p tcp --dport 8080 -i eth0 -j DROP"),
+    ("docker_user_exemption_missed", "port", "8080/tcp"),
+    ("docker_user_exemption_missed", "rule", "-A DOCKER-USER -d 172.18.0.5/32 -j ACCEPT"),
     ("docker_user_egress_missed", "rule", "-A DOCKER-USER -m set --match-set blocked dst -j DROP"),
     ("docker_user_unchecked", "why", "cannot run iptables: Permission denied (os error 13)"),
     ("container_stopped", "why", "Docker says: network blue not found"),

@@ -135,8 +135,6 @@ pub(in crate::daemon) struct DaemonState {
     pub(in crate::daemon) docker_balances_with_nftables: bool,
     /// The names of the containers that see IPv6 clients as the gateway of Docker's bridge, by one endpoint of each.
     pub(in crate::daemon) containers_with_hidden_clients: BTreeMap<Id, String>,
-    /// By endpoint: the addresses of its Docker container on other drivers' networks that are not internal.
-    pub(in crate::daemon) addresses_on_other_drivers: BTreeMap<Id, Vec<IpAddr>>,
     /// The addresses that containers have on those of Docker's bridges where their ingress rules apply.
     pub(in crate::daemon) guarded_bridge_addresses: BTreeSet<IpAddr>,
     /// The address families in which other machines can call this host.
@@ -190,7 +188,6 @@ impl DaemonState {
             engine_ports,
             docker_balances_with_nftables: false,
             containers_with_hidden_clients: BTreeMap::new(),
-            addresses_on_other_drivers: BTreeMap::new(),
             guarded_bridge_addresses: BTreeSet::new(),
             reachable_families: BTreeSet::new(),
             docker_notes: Vec::new(),

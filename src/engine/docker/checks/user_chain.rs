@@ -50,7 +50,8 @@ pub(crate) fn notes() -> Vec<String> {
     notes
 }
 
-/// For `status`: a problem for each of these sockets that DOCKER-USER would close, and INPUT leaves open. Blocks.
+/// For `status`: a problem for each of these sockets that DOCKER-USER would close, and INPUT leaves open, or the
+/// other way round. Blocks.
 pub(crate) fn problems(open: &[PublishedSocket]) -> Vec<ActiveProblem> {
     let tables = match tables() {
         Ok(tables) => tables,
@@ -60,7 +61,7 @@ pub(crate) fn problems(open: &[PublishedSocket]) -> Vec<ActiveProblem> {
     let reachable = open.iter().filter(|socket| !socket.port.at.ip().is_loopback());
     let problems = reachable.filter_map(|socket| {
         let (_, table) = tables.iter().find(|(is_ipv6, _)| *is_ipv6 == socket.port.at.is_ipv6())?;
-        socket_problem(table, socket)
+        socket_problem(table, socket).or_else(|| exemption_problem(table, socket))
     });
     problems.take(MAX_FIREWALL_FINDINGS).collect()
 }
@@ -72,6 +73,12 @@ fn socket_problem(table: &FilterTable, socket: &PublishedSocket) -> Option<Activ
 
     let command = format!("{} {}", iptables::program(socket.port.at.is_ipv6()), missed.rule.advice(Some(port)));
     Some(codes::docker_user_missed(format!("{}/{}", port.published, port.protocol), missed.rule.text(), command))
+}
+
+fn exemption_problem(table: &FilterTable, socket: &PublishedSocket) -> Option<ActiveProblem> {
+    let port = docker_user::open_port(socket.port);
+    let rule = socket.is_of_docker.then(|| table.skipped_exemption(port))??;
+    Some(codes::docker_user_exemption_missed(format!("{}/{}", port.published, port.protocol), rule.text()))
 }
 
 #[cfg(test)]
@@ -121,7 +128,14 @@ mod tests {
         assert_eq!(advice_for(true, &[STRANGERS]), None);
 
         let as_ufw_docker = "-N deny\n-A DOCKER-USER -d 172.16.0.0/12 -j deny\n-A deny -j DROP";
-        assert_eq!(advice_for(true, &[STRANGERS, as_ufw_docker]).as_deref(), Some("-j deny"));
+        let advised = advice_for(true, &[STRANGERS, as_ufw_docker]);
+        assert_eq!(advised.as_deref(), Some("! -i lo ! -s ALLOWED_SUBNET -j DROP"));
+
+        let followed = "-A INPUT ! -s 192.0.2.0/24 ! -i lo -p tcp -m tcp --dport 8080 -j DROP";
+        let route_allow = "-A DOCKER-USER -j routes\n-A routes -p tcp -m tcp --dport 80 -j ACCEPT";
+        for remedy in [followed, route_allow] {
+            assert_eq!(advice_for(true, &[remedy, as_ufw_docker]), None, "{remedy}");
+        }
     }
 
     #[test]

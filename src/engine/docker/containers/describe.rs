@@ -27,6 +27,9 @@ impl DockerDriver {
             self.known().socket_mounters.insert(pid, container.name().to_owned());
         }
 
+        // First, since a description lets egress flow, which DOCKER-USER judges by these. `docker-ports` tries again.
+        _ = self.record_addresses_on_other_drivers(container).await;
+
         let networks = container.network_settings.networks.values();
         let ours: Vec<_> = networks.filter_map(|joined| Some((self.find_network(&joined.network)?, joined))).collect();
         let mut outcome = DescriptionOutcome::default();

@@ -66,33 +66,40 @@ async fn sync_ports(docker: &DockerDriver) -> Result<(), Error> {
     let control = docker.control.clone();
     blocking(move || control.open_engine_ports(EnginePorts(ports))).await?;
 
-    let (control, addresses) = (docker.control.clone(), addresses_on_other_drivers(docker, &running));
-    blocking(move || {
-        control.set_addresses_on_other_drivers(addresses);
-        Ok(())
-    })
-    .await?;
+    for container in &running {
+        docker.record_addresses_on_other_drivers(container).await?;
+    }
 
     let containers = containers_with_hidden_clients(docker, &running).await?;
     docker.control.set_containers_with_hidden_clients(containers);
     Ok(())
 }
 
-/// The addresses that containers have on other drivers' networks with a gateway, by each of their endpoints on ours.
-fn addresses_on_other_drivers(docker: &DockerDriver, running: &[Arc<ContainerInspect>]) -> BTreeMap<Id, Vec<IpAddr>> {
-    let mut by_endpoint = BTreeMap::new();
-    for container in running {
-        let joined = container.network_settings.networks.values();
-        let (ours, mut others): (Vec<_>, Vec<_>) = joined.partition(|it| docker.find_network(&it.network).is_some());
-        others.retain(|joined| docker.known().is_internal.get(&joined.network) != Some(&true));
+impl DockerDriver {
+    /// Gives each of a container's endpoints the addresses that it has on other drivers' networks with a gateway.
+    pub(super) async fn record_addresses_on_other_drivers(&self, container: &ContainerInspect) -> Result<(), Error> {
+        if self.lacks_network_kinds(container) {
+            self.list_internal_networks().await;
+        }
 
+        let joined = container.network_settings.networks.values();
+        let (ours, mut others): (Vec<_>, Vec<_>) = joined.partition(|it| self.find_network(&it.network).is_some());
+        others.retain(|joined| self.known().is_internal.get(&joined.network) != Some(&true));
         let addresses = others.iter().flat_map(|joined| [&joined.ipv4, &joined.ipv6]);
         let addresses: Vec<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
-        if !addresses.is_empty() {
-            by_endpoint.extend(ours.iter().map(|joined| (ids::endpoint(&joined.endpoint), addresses.clone())));
+
+        for endpoint in ours.iter().map(|joined| ids::endpoint(&joined.endpoint)) {
+            if self.control.has_outdated_addresses_on_other_drivers(&endpoint, &addresses) {
+                let (control, addresses) = (self.control.clone(), addresses.clone());
+                blocking(move || {
+                    control.set_addresses_on_other_drivers(&endpoint, addresses);
+                    Ok(())
+                })
+                .await?;
+            }
         }
+        Ok(())
     }
-    by_endpoint
 }
 
 /// The names of the plain containers on dual-stack networks that see IPv6 clients as the bridge's gateway, by their

@@ -97,14 +97,14 @@ impl DockerDriver {
 
     /// Whether we must ask dockerd which networks are internal. That decides their order, which matters only for a
     /// container that is both on ours and on Docker's own.
-    fn lacks_network_kinds(&self, container: &ContainerInspect) -> bool {
+    pub(super) fn lacks_network_kinds(&self, container: &ContainerInspect) -> bool {
         let our_count = container.networks().filter(|id| self.find_network(id).is_some()).count();
         let is_on_both = 0 < our_count && our_count < container.networks().count();
         is_on_both && !container.networks().all(|id| self.known().is_internal.contains_key(id))
     }
 
     /// Asks dockerd which of its networks are internal. After a failure, the last answer stays.
-    async fn list_internal_networks(&self) {
+    pub(super) async fn list_internal_networks(&self) {
         match self.api.with_timeout(NETWORK_LIST_TIMEOUT).get::<Vec<ListedNetwork>>("/networks").await {
             Ok(listed) => self.known().is_internal = listed.into_iter().map(|it| (it.id, it.internal)).into_map(),
             Err(e) => tracing::debug!("cannot list Docker's networks: {e}"),

@@ -21,6 +21,8 @@ use super::table::{DOCKER_USER_CHAIN, FilterRule, FilterTable, OWN_CHAIN_PREFIX,
 pub(crate) const ENTRY_CHAIN: &str = "VXMESH-INPUT";
 /// The targets that are copied besides DROP and REJECT. Others could accept a packet, or mark it for a rule that does.
 const LOGGING_TARGETS: [&str; 2] = ["LOG", "NFLOG"];
+/// The match modules that count packets, and so must not be repeated.
+const COUNTING_MODULES: [&str; 4] = ["connlimit", "hashlimit", "limit", "recent"];
 /// A chain is copied once for each place that it can return to, so the copy can be far larger than the original.
 const MAX_VISITED_RULES: usize = 1 << 20;
 const MAX_CHAIN_DEPTH: usize = 64;
@@ -34,6 +36,13 @@ pub(crate) struct CopyTooLarge;
 pub(crate) struct InputCopy {
     chains: BTreeMap<String, Vec<String>>,
     visited_rules: usize,
+}
+
+/// A rule, with what is left of its matches for one port.
+#[derive(Clone)]
+struct PortRule<'a> {
+    matches: String,
+    rule: &'a FilterRule,
 }
 
 /// Consecutive ports that share a chain.
@@ -86,36 +95,69 @@ impl InputCopy {
 
     /// Returns the chain for a port's clients, or `None` if the port needs none.
     fn copy_for_port(&mut self, table: &FilterTable, port: OpenPort) -> Result<Option<String>, CopyTooLarge> {
-        if !table.missed_rules(port).iter().any(|missed| missed.is_portable) {
+        if !table.needs_copy(port) {
             return Ok(None);
         }
-        self.copy_rules(table, port, table.rules(DOCKER_USER_CHAIN), None, 0).map(Some)
+        self.copy_chain(table, port, DOCKER_USER_CHAIN, None, 0).map(Some)
     }
 
-    /// Adds a chain that does with a port's clients what `rules` do, and returns its name. `after` is the chain with
-    /// the rules that follow the jump to these.
+    /// Adds a chain that does with a port's clients what `chain` does, and returns its name. `after` is the chain with
+    /// the rules that follow the jump to it.
+    fn copy_chain(
+        &mut self,
+        table: &FilterTable,
+        port: OpenPort,
+        chain: &str,
+        after: Option<&str>,
+        depth: usize,
+    ) -> Result<String, CopyTooLarge> {
+        let rules = self.flatten(table, port, chain, depth)?;
+        self.copy_rules(table, port, &rules, after, depth)
+    }
+
+    /// The portable rules of a chain for a port. Where possible, a jump to a chain that may accept is replaced by that
+    /// chain's rules: each such jump that stays costs a level, and nftables allows 16.
+    fn flatten<'a>(
+        &mut self,
+        table: &'a FilterTable,
+        port: OpenPort,
+        chain: &str,
+        depth: usize,
+    ) -> Result<Vec<PortRule<'a>>, CopyTooLarge> {
+        let mut flat = Vec::new();
+        for rule in table.rules(chain) {
+            self.count_visits(1, depth)?;
+            let ClientMatch::Portable(matches) = table.match_clients(rule, Some(port)) else { continue };
+            let inlined = match table.action(rule) {
+                RuleAction::Jump(called) if table.may_accept(called) => {
+                    let called = self.flatten(table, port, called, depth + 1)?;
+                    self.count_visits(called.len(), depth)?;
+                    inline(table, &matches, &called)
+                }
+                _ => None,
+            };
+            flat.extend(inlined.unwrap_or_else(|| vec![PortRule { matches, rule }]));
+        }
+        Ok(flat)
+    }
+
+    /// As [`InputCopy::copy_chain`], for some of a chain's rules.
     ///
     /// ACCEPT becomes RETURN, which must leave the whole copy. So a chain that may accept is entered by goto, which the
-    /// kernel does not come back from, and continues by a goto to `after`. Unportable rules are left out.
+    /// kernel does not come back from, and continues by a goto to `after`.
     fn copy_rules(
         &mut self,
         table: &FilterTable,
         port: OpenPort,
-        rules: &[FilterRule],
+        rules: &[PortRule<'_>],
         after: Option<&str>,
         depth: usize,
     ) -> Result<String, CopyTooLarge> {
-        self.visited_rules += rules.len() + 1;
-        if depth > MAX_CHAIN_DEPTH || self.visited_rules > MAX_VISITED_RULES {
-            return Err(CopyTooLarge);
-        }
+        self.count_visits(rules.len() + 1, depth)?;
 
         let go_on = after.map(|after| format!("-g {after}"));
         let mut copied = Vec::new();
-        for (position, rule) in rules.iter().enumerate() {
-            let ClientMatch::Portable(matches) = table.match_clients(rule, Some(port)) else { continue };
-            let mut copy = |rules, after: Option<&str>| self.copy_rules(table, port, rules, after, depth + 1);
-
+        for (position, PortRule { matches, rule }) in rules.iter().enumerate() {
             let target = match table.action(rule) {
                 RuleAction::Accept => "-j RETURN".to_owned(),
                 RuleAction::Return => go_on.clone().unwrap_or_else(|| "-j RETURN".to_owned()),
@@ -124,23 +166,35 @@ impl InputCopy {
                 // `-m recent --set` needs no target.
                 RuleAction::Other if rule.target().is_empty() && !matches.is_empty() => String::new(),
                 RuleAction::Other => continue,
-                RuleAction::Goto(chain) => format!("-g {}", copy(table.rules(chain), after)?),
+                RuleAction::Goto(chain) => format!("-g {}", self.copy_chain(table, port, chain, after, depth + 1)?),
                 RuleAction::Jump(chain) if !table.may_accept(chain) => {
-                    format!("-j {}", copy(table.rules(chain), None)?)
+                    format!("-j {}", self.copy_chain(table, port, chain, None, depth + 1)?)
                 }
                 RuleAction::Jump(chain) => {
-                    let rest = copy(&rules[position + 1..], after)?;
-                    let nested = copy(table.rules(chain), Some(&rest))?;
-                    copied.push(rule_text(&matches, &format!("-g {nested}")));
+                    // A packet that has come back from a chain would do so again, so it skips the other jumps there.
+                    let mut later = rules[position + 1..].to_vec();
+                    later.retain(|later| table.action(later.rule) != RuleAction::Jump(chain));
+                    let rest = self.copy_rules(table, port, &later, after, depth + 1)?;
+                    let nested = self.copy_chain(table, port, chain, Some(&rest), depth + 1)?;
+
+                    copied.push(rule_text(matches, &format!("-g {nested}")));
+                    if position + 1 + later.len() < rules.len() {
+                        continue;
+                    }
                     copied.push(format!("-g {rest}"));
                     return Ok(self.add_chain(copied));
                 }
             };
-            copied.push(rule_text(&matches, &target));
+            copied.push(rule_text(matches, &target));
         }
 
         copied.extend(go_on);
         Ok(self.add_chain(copied))
+    }
+
+    fn count_visits(&mut self, rule_count: usize, depth: usize) -> Result<(), CopyTooLarge> {
+        self.visited_rules += rule_count;
+        if depth > MAX_CHAIN_DEPTH || self.visited_rules > MAX_VISITED_RULES { Err(CopyTooLarge) } else { Ok(()) }
     }
 
     fn add_chain(&mut self, rules: Vec<String>) -> String {
@@ -157,7 +211,9 @@ impl InputCopy {
 
     /// Whether `table` has chains of vxmesh that this copy lacks.
     pub(crate) fn removes_chains(&self, table: &FilterTable) -> bool {
-        table.own_chains().any(|chain| !self.chains.contains_key(chain))
+        // Of a table that cannot be listed whole, only the jump is known.
+        let entry = table.rules("INPUT").iter().map(FilterRule::target).filter(|target| *target == ENTRY_CHAIN);
+        table.own_chains().chain(entry).any(|chain| !self.chains.contains_key(chain))
     }
 
     /// The input of `iptables-restore --noflush` that gives `table` this copy, or `None` if it has it. The kernel
@@ -209,6 +265,49 @@ impl PortRun {
         let ports = if first == last { first.to_string() } else { format!("{first}:{last}") };
         rule_text(&address, &format!("-p {protocol} -m {protocol} --dport {ports} -j {chain}"))
     }
+}
+
+/// The rules of a `called` chain, each with the matches of the jump too. `None` if they would not do the same, as when
+/// some packets leave the chain early.
+fn inline<'a>(table: &FilterTable, jump_matches: &str, called: &[PortRule<'a>]) -> Option<Vec<PortRule<'a>>> {
+    let jump = parse_matches(jump_matches)?;
+    if jump.options.iter().any(|option| option.name == "-m" && COUNTING_MODULES.contains(&option.value())) {
+        return None;
+    }
+
+    let mut inlined = Vec::new();
+    for PortRule { matches, rule } in called {
+        match table.action(rule) {
+            RuleAction::Return if matches.is_empty() => break,
+            RuleAction::Return | RuleAction::Goto(_) => return None,
+            _ => inlined.push(PortRule { matches: both_matches(&jump, &parse_matches(matches)?)?, rule }),
+        }
+    }
+    Some(inlined)
+}
+
+fn parse_matches(matches: &str) -> Option<FilterRule> {
+    FilterRule::parse(&format!("-A {ENTRY_CHAIN} {matches}"))
+}
+
+/// The matches for the packets that two rules both match, if one rule can have them. It can repeat a module, but has
+/// only one source, interface and protocol.
+fn both_matches(first: &FilterRule, second: &FilterRule) -> Option<String> {
+    let mut text = join(&first.options);
+    for option in &second.options {
+        let is_single = ["-s", "-i", "-p"].contains(&option.name.as_str());
+        let added = match first.options.iter().find(|other| is_single && other.name == option.name) {
+            None => join([option]),
+            Some(other) if join([other]) == join([option]) => continue,
+            Some(_) if option.name == "-s" => {
+                let (sources, not) = (option.addresses()?, if option.negated { "! " } else { "" });
+                format!("-m iprange {not}--src-range {}-{}", sources.start(), sources.end())
+            }
+            Some(_) => return None,
+        };
+        text = rule_text(&text, &added);
+    }
+    Some(text)
 }
 
 /// Whether `table` has a chain with these rules. iptables may print a copied rule in other words than it was given, so

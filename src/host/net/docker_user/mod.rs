@@ -41,13 +41,33 @@ const MAX_EGRESS_ROUTES: usize = 1024;
 
 /// Whether DOCKER-USER has rules besides Docker's own RETURN. The whole table can be long, and most hosts have none.
 pub(crate) fn has_rules(is_ipv6: bool) -> Result<bool, Error> {
-    let chain = FilterTable::parse(&list(IptablesListing::DockerUser { is_ipv6 })?, Vec::new());
-    Ok(chain.rules(DOCKER_USER_CHAIN).iter().any(|rule| rule.target() != "RETURN"))
+    Ok(FilterTable::parse(&list(IptablesListing::DockerUser { is_ipv6 })?, Vec::new()).has_user_rules())
+}
+
+/// Reads the filter table as [`read_table`] does, and again after a delay if DOCKER-USER is out of force.
+pub(crate) fn read_settled_table(is_ipv6: bool) -> Result<FilterTable, Error> {
+    let table = read_table(is_ipv6)?;
+    if !table.skips_user_rules() {
+        return Ok(table);
+    }
+
+    thread::sleep(REMOVAL_DELAY);
+    read_table(is_ipv6)
 }
 
 /// Reads the filter table. It has no rules if the host lacks the program or the table.
 pub(crate) fn read_table(is_ipv6: bool) -> Result<FilterTable, Error> {
-    let text = list(IptablesListing::FilterTable { is_ipv6 })?;
+    let text = match iptables::try_run(IptablesCall::List(IptablesListing::FilterTable { is_ipv6 }))? {
+        IptablesOutcome::Printed(text) => text,
+        // One rule of `nft` in any chain makes the table unreadable, while the other chains can still be listed.
+        IptablesOutcome::Absent(why) if has_rules(is_ipv6)? => {
+            return Err(Error::Failed(format!(
+                "{why} Move the rules that `nft` has added there to a table of their own"
+            )));
+        }
+        // No copy is needed, but INPUT may still jump to one.
+        IptablesOutcome::Absent(_) => list(IptablesListing::FilterInput { is_ipv6 })?,
+    };
 
     let netlink = Netlink::open()?;
     let bridges =
@@ -89,7 +109,7 @@ pub(crate) fn update_copy(is_ipv6: bool, ports: Vec<DockerPort>) -> Result<(), E
     }
 
     let mut table = read_table(is_ipv6)?;
-    if !ports.is_empty() && wanted_copy(&table, &ports)?.removes_chains(&table) {
+    if !ports.is_empty() && (table.skips_user_rules() || wanted_copy(&table, &ports)?.removes_chains(&table)) {
         thread::sleep(REMOVAL_DELAY);
         table = read_table(is_ipv6)?;
     }

@@ -14,6 +14,7 @@ use super::table::{
 /// Matches that only a packet on its way to a container can fulfil.
 const FORWARD_MATCHES: [&str; 3] = ["-o", "-d", "--dst-range"];
 const PORT_MATCHES: [&str; 2] = ["--dport", "--dports"];
+const SOURCE_MATCHES: [&str; 3] = ["-s", "--src-range", "--mac-source"];
 
 /// The match modules whose options can be copied.
 const PORTABLE_MODULES: &str = "addrtype connlimit connmark conntrack geoip hashlimit hl iprange length limit mac mark \
@@ -57,15 +58,38 @@ impl FilterTable {
     /// copy does not count.
     pub(crate) fn missed_rules(&self, port: OpenPort) -> Vec<ClosingRule<'_>> {
         let input = self.reachable("INPUT", |rule| rule.concerns(port.protocol, port.published, port.published));
-        if !self.forwards_to_docker_user() || self.input_restricts_port(&input) {
+        if self.input_restricts_port(&input) { Vec::new() } else { self.rules_bypassed_by_input(port) }
+    }
+
+    /// Whether a port gets a copy. A DROP in INPUT, such as a ban, is no reason to open the port to all other clients.
+    /// Only an operator who admits it to named sources alone has decided on them.
+    pub(crate) fn needs_copy(&self, port: OpenPort) -> bool {
+        let is_for_strangers = |rule: &FilterRule| {
+            let names_sources = rule.options.iter().any(|it| !it.negated && SOURCE_MATCHES.contains(&it.name.as_str()));
+            rule.concerns(port.protocol, port.published, port.published) && self.is_for_clients(rule) && !names_sources
+        };
+        let admits_strangers = !self.input_is_closed_by_default()
+            || self.reachable("INPUT", is_for_strangers).iter().any(|rule| rule.target() == "ACCEPT");
+        admits_strangers && self.rules_bypassed_by_input(port).iter().any(|closing| closing.is_portable)
+    }
+
+    /// The rules that would close a port if Docker published it, and that its clients do not meet in INPUT.
+    fn rules_bypassed_by_input(&self, port: OpenPort) -> Vec<ClosingRule<'_>> {
+        if !self.forwards_to_docker_user() {
             return Vec::new();
         }
 
         // If INPUT jumps to DOCKER-USER, the rules there hold as far as they can match.
+        let input = self.reachable("INPUT", |rule| rule.concerns(port.protocol, port.published, port.published));
         let input_jumps = input.iter().any(|rule| rule.target() == DOCKER_USER_CHAIN);
-        let mut missed = self.closing_rules(Some(port));
-        missed.retain(|closing| !(input_jumps && closing.rule.can_match_in_input(port)));
-        missed
+        let mut bypassed = self.closing_rules(Some(port));
+        bypassed.retain(|closing| !(input_jumps && closing.rule.can_match_in_input(port)));
+        bypassed
+    }
+
+    /// A last rule without any match does what the policy DROP does.
+    fn input_is_closed_by_default(&self) -> bool {
+        self.drops_by_default || self.rules("INPUT").iter().any(|rule| rule.closes() && rule.options[0].name == "-j")
     }
 
     /// Whether INPUT closes a port to some or all clients. `input` are its rules that can match the port.
@@ -75,12 +99,9 @@ impl FilterTable {
             return true;
         }
 
-        // A last rule without any match does what the policy DROP does.
-        let is_closed_by_default = self.drops_by_default
-            || input.iter().any(|rule| rule.chain == "INPUT" && rule.closes() && rule.options[0].name == "-j");
         let is_open_to_all =
             naming_port.iter().any(|rule| rule.target() == "ACCEPT" && !rule.has(&["-s", "-i", "--src-range"]));
-        is_closed_by_default && !is_open_to_all
+        self.input_is_closed_by_default() && !is_open_to_all
     }
 
     /// The rules behind DOCKER-USER that keep clients from a port, or with `None` from some port.
@@ -101,13 +122,82 @@ impl FilterTable {
                     _ if matched == ClientMatch::Never => {}
                     RuleAction::Close => closing
                         .push(ClosingRule { rule: unportable.unwrap_or(rule), is_portable: unportable.is_none() }),
-                    RuleAction::Jump(next) | RuleAction::Goto(next) => waiting.push((next, unportable)),
-                    RuleAction::Accept | RuleAction::Return if matched == ClientMatch::all() => break,
+                    RuleAction::Jump(next) | RuleAction::Goto(next) => {
+                        waiting.push((next, unportable));
+                        if matched.is_all(port) && self.accepts_all(next, port) {
+                            break;
+                        }
+                    }
+                    RuleAction::Accept | RuleAction::Return if matched.is_all(port) => break,
                     RuleAction::Accept | RuleAction::Return | RuleAction::Other => {}
                 }
             }
         }
         closing
+    }
+
+    /// Whether no client of a port comes back from a chain, as after `ufw route allow`.
+    fn accepts_all(&self, chain: &str, port: Option<OpenPort>) -> bool {
+        for rule in self.rules(chain) {
+            match (self.action(rule), self.match_clients(rule, port)) {
+                (_, ClientMatch::Never) => {}
+                (RuleAction::Accept, matched) if matched.is_all(port) => return true,
+                (RuleAction::Return | RuleAction::Goto(_), _) => return false,
+                _ => {}
+            }
+        }
+        false
+    }
+
+    /// An exemption that a port's copy lacks, so that its clients may meet a later DROP or REJECT there.
+    pub(crate) fn skipped_exemption(&self, port: OpenPort) -> Option<&FilterRule> {
+        // A skipped ACCEPT matters for all later rules, and a RETURN until its chain ends.
+        let mut skipped_accept = None;
+        let mut entered = vec![(self.rules(DOCKER_USER_CHAIN).iter(), None)];
+        let mut seen = BTreeSet::new();
+        while let Some((rules, skipped_return)) = entered.last_mut() {
+            let Some(rule) = rules.next() else {
+                entered.pop();
+                continue;
+            };
+
+            let (matched, skipped) = (self.match_clients(rule, Some(port)), skipped_accept.or(*skipped_return));
+            match (&matched, self.action(rule)) {
+                (ClientMatch::Never, _) => {}
+                (ClientMatch::Unportable, _) if !self.may_exempt(rule) || !self.is_for_clients(rule) => {}
+                (ClientMatch::Unportable, RuleAction::Return) => *skipped_return = skipped_return.or(Some(rule)),
+                (ClientMatch::Unportable, _) => skipped_accept = skipped_accept.or(Some(rule)),
+
+                (_, RuleAction::Close) if skipped.is_some() => return skipped.filter(|_| self.needs_copy(port)),
+                (_, RuleAction::Jump(next) | RuleAction::Goto(next)) => {
+                    let skipped_return = *skipped_return;
+                    if seen.insert((next, skipped.is_some())) {
+                        entered.push((self.rules(next).iter(), skipped_return));
+                    }
+                }
+                (_, RuleAction::Accept | RuleAction::Return | RuleAction::Close) if matched.is_all(Some(port)) => {
+                    entered.pop();
+                }
+                _ => {}
+            }
+        }
+        None
+    }
+
+    /// Whether a rule can spare a packet the later rules.
+    fn may_exempt(&self, rule: &FilterRule) -> bool {
+        match self.action(rule) {
+            RuleAction::Accept | RuleAction::Return => true,
+            RuleAction::Jump(chain) | RuleAction::Goto(chain) => self.may_accept(chain),
+            RuleAction::Close | RuleAction::Other => false,
+        }
+    }
+
+    /// Whether a rule can match the first packet of a client on another machine.
+    fn is_for_clients(&self, rule: &FilterRule) -> bool {
+        let mut states = rule.options.iter().filter(|option| option.name == "--ctstate" || option.name == "--state");
+        let matches_new = states.all(|option| (option.lists("NEW") || option.lists("DNAT")) != option.negated);
+        matches_new && rule.value("-i") != Some("lo") && !self.is_from_containers(rule)
     }
 
     /// How a rule behind DOCKER-USER matches the clients of a port, or with `None` those of some port.
@@ -126,7 +216,7 @@ impl FilterTable {
                 module = Some(option);
                 continue;
             }
-            match self.match_option(option, port, is_exemption) {
+            match self.match_option(rule, option, port) {
                 ClientMatch::Never => return ClientMatch::Never,
                 ClientMatch::Unportable => is_portable = false,
                 ClientMatch::Portable(text) if text.is_empty() => {}
@@ -154,7 +244,7 @@ impl FilterTable {
     }
 
     /// How one option matches. What the port already decides, such as `--dport`, leaves no text.
-    fn match_option(&self, option: &RuleOption, port: Option<OpenPort>, is_exemption: bool) -> ClientMatch {
+    fn match_option(&self, rule: &FilterRule, option: &RuleOption, port: Option<OpenPort>) -> ClientMatch {
         let decided = |matches: bool| if matches == option.negated { ClientMatch::Never } else { ClientMatch::all() };
         let value = option.value();
 
@@ -170,12 +260,24 @@ impl FilterTable {
             ("-d" | "--dst-range", _) if !self.may_mean_container(option) => decided(false),
             ("-o", _) if !self.means_docker_bridge(value) => decided(false),
             // Without its exemption, a port would close that is open to all as long as its container is plain.
-            ("-o", _) if is_exemption => decided(names_interface(value, PLAIN_BRIDGE)),
+            ("-o", _) if names_interface(value, PLAIN_BRIDGE) && self.may_exempt(rule) => decided(true),
+            ("-o", _) if option.negated && self.may_exempt(rule) => decided(false),
+            ("-d" | "--dst-range", _) if self.means_all_plain(option) && self.may_exempt(rule) => decided(true),
             ("--match-set", _) if option.values.last().is_none_or(|side| side != "src") => ClientMatch::Unportable,
 
             _ if option.is_portable() => ClientMatch::Portable(join([option])),
             _ => ClientMatch::Unportable,
         }
+    }
+
+    /// Whether the addresses of an option include those of all plain containers. Without their bridge, as usually for
+    /// IPv6, all of Docker's bridges stand for it.
+    fn means_all_plain(&self, option: &RuleOption) -> bool {
+        let has_plain = self.bridges.iter().any(|(name, _)| name == PLAIN_BRIDGE);
+        let mut bridges = self.bridges.iter().filter(|(name, _)| !has_plain || name == PLAIN_BRIDGE);
+        option.addresses().is_some_and(|addresses| {
+            bridges.all(|(_, subnet)| addresses.contains(&subnet.network()) && addresses.contains(&subnet.broadcast()))
+        })
     }
 
     /// Whether the addresses of an option reach into one of Docker's bridges. If not, its rule is about egress.
@@ -188,6 +290,12 @@ impl FilterTable {
 }
 
 impl ClientMatch {
+    /// Whether it matches each client of a port, whose own protocol stays in the text.
+    fn is_all(&self, port: Option<OpenPort>) -> bool {
+        let ClientMatch::Portable(text) = self else { return false };
+        text.is_empty() || port.is_some_and(|port| text.strip_prefix("-p ") == Some(port.protocol))
+    }
+
     fn all() -> ClientMatch {
         ClientMatch::Portable(String::new())
     }
@@ -228,6 +336,10 @@ impl FilterRule {
 
         if is_jump_enough {
             return format!("{start} -j {DOCKER_USER_CHAIN}");
+        }
+        // This is a jump, as ufw-docker's. Its chain refuses all who get there, and the earlier rules decide who does.
+        if !self.closes() {
+            return format!("{start} ! -i lo ! -s ALLOWED_SUBNET -j DROP");
         }
         format!("{start} {}", join(self.options.iter().filter(|option| option.stays_in_advice())))
     }

@@ -104,6 +104,16 @@ impl FilterTable {
         self.chains.keys().map(String::as_str).filter(is_own)
     }
 
+    /// Whether DOCKER-USER has rules besides Docker's own RETURN.
+    pub(crate) fn has_user_rules(&self) -> bool {
+        self.rules(DOCKER_USER_CHAIN).iter().any(|rule| rule.target() != "RETURN")
+    }
+
+    /// Whether DOCKER-USER has rules, and FORWARD does not jump to them.
+    pub(crate) fn skips_user_rules(&self) -> bool {
+        self.has_user_rules() && !self.forwards_to_docker_user()
+    }
+
     /// Whether DOCKER-USER is in force. A firewall's reload can leave the chain, and remove Docker's jump to it.
     pub(crate) fn forwards_to_docker_user(&self) -> bool {
         self.reachable("FORWARD", |_| true).iter().any(|rule| rule.target() == DOCKER_USER_CHAIN)
@@ -152,7 +162,7 @@ impl FilterTable {
 }
 
 impl FilterRule {
-    fn parse(line: &str) -> Option<FilterRule> {
+    pub(crate) fn parse(line: &str) -> Option<FilterRule> {
         let mut words = line.strip_prefix("-A ")?.trim_end().split(' ');
         let mut rule = FilterRule { chain: words.next()?.to_owned(), options: Vec::new() };
         let mut negated = false;

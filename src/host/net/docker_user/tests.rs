@@ -46,7 +46,7 @@ fn copied(rules: &str) -> Vec<String> {
 /// Walks a chain as the kernel does, for a new client of 8080/tcp. Returns the final target, if there is one.
 fn walk<'a>(table: &'a FilterTable, chain: &str, client: IpAddr) -> Option<&'a str> {
     let matches = |option: &table::RuleOption| match option.name.as_str() {
-        "-s" => option.addresses().unwrap().contains(&client) != option.negated,
+        "-s" | "--src-range" => option.addresses().unwrap().contains(&client) != option.negated,
         "-i" | "--ctstate" => false,
         _ => true,
     };
@@ -60,6 +60,43 @@ fn walk<'a>(table: &'a FilterTable, chain: &str, client: IpAddr) -> Option<&'a s
         }
     }
     None
+}
+
+/// How many levels of chains lie behind one.
+fn depth(table: &FilterTable, chain: &str) -> usize {
+    let next = table.rules(chain).iter().map(|rule| rule.target()).filter(|target| target.starts_with("VXMESH-"));
+    next.into_set().into_iter().map(|next| 1 + depth(table, next)).max().unwrap_or(0)
+}
+
+/// Of the 16 levels of nftables, one is INPUT's.
+const MAX_DEPTH: usize = 15;
+
+#[test]
+fn many_jumps_to_accepting_chains_do_not_deepen_the_copy() {
+    let simple = "-A web -p tcp -m tcp --dport 80 -j ACCEPT";
+    let with_source = "-A web ! -s 192.0.2.3/32 -j ACCEPT\n-A web -j RETURN";
+    let with_return = "-A web -s 192.0.2.3/32 -j RETURN\n-A web -j ACCEPT";
+    for (chain, is_shared, expected) in [(simple, false, 2), (with_source, false, 2), (with_return, true, 4)] {
+        let mut rules = if is_shared { format!("{chain}\n") } else { String::new() };
+        for last in 0..30 {
+            let name = if is_shared { "web".to_owned() } else { format!("web{last}") };
+            rules += &format!("-A DOCKER-USER -s 192.0.2.{last}/32 -j {name}\n");
+            if !is_shared {
+                rules += &format!("{}\n", chain.replace("web", &name));
+            }
+        }
+
+        let table = table_with(&with_copy(&format!("{rules}-A DOCKER-USER -j DROP"), &[tcp_port("0.0.0.0:8080", 80)]));
+        assert_eq!(depth(&table, "INPUT"), expected, "{chain}");
+        assert_drops_the_same(&table, chain);
+    }
+}
+
+fn assert_drops_the_same(table: &FilterTable, rules: &str) {
+    for client in (0..8).chain([29, 30]).map(|last| IpAddr::from([192, 0, 2, last])) {
+        let expected = walk(table, DOCKER_USER_CHAIN, client).filter(|target| *target == "DROP");
+        assert_eq!(walk(table, "INPUT", client), expected, "{client} with\n{rules}");
+    }
 }
 
 #[test]
@@ -86,10 +123,8 @@ fn the_copy_drops_what_nested_chains_drop_and_accepts_nothing() {
         }
 
         let table = table_with(&with_copy(&rules, &[tcp_port("0.0.0.0:8080", 80)]));
-        for client in (0..8).map(|last| IpAddr::from([192, 0, 2, last])) {
-            let expected = walk(&table, DOCKER_USER_CHAIN, client).filter(|target| *target == "DROP");
-            assert_eq!(walk(&table, "INPUT", client), expected, "{client} with\n{rules}");
-        }
+        assert_drops_the_same(&table, &rules);
+        assert!(depth(&table, "INPUT") <= MAX_DEPTH, "{rules}");
     }
 }
 
@@ -121,12 +156,62 @@ fn an_exemption_is_copied_unless_it_needs_the_containers_address() {
     for (exemption, expected) in [
         ("-s 198.51.100.7/32 -p tcp -m tcp --dport 80", Some("-s 198.51.100.7/32 -p tcp -j RETURN")),
         ("-o docker+ -s 198.51.100.7/32", Some("-s 198.51.100.7/32 -j RETURN")),
+        ("-d 172.16.0.0/12 -i eth0 -p tcp -m tcp --dport 80", Some("-i eth0 -p tcp -j RETURN")),
+        ("! -d 172.16.0.0/12", None),
         ("-o eth0", None),
         ("-d 172.18.0.5/32", None),
     ] {
         let rules = copied(&format!("-A DOCKER-USER {exemption} -j ACCEPT\n-A DOCKER-USER -j DROP"));
         assert_eq!(rules, Vec::from_iter(expected.into_iter().chain(["-j DROP"])), "{exemption}");
     }
+}
+
+#[test]
+fn a_jump_to_exemptions_is_copied_if_it_matches_plain_containers() {
+    for matches in ["-o docker+", "-d 172.16.0.0/12"] {
+        let rules = format!("-A DOCKER-USER {matches} -j a\n-A a -s 192.0.2.7/32 -j ACCEPT\n-A DOCKER-USER -j DROP");
+        assert_eq!(copied(&rules), ["-s 192.0.2.7/32 -j RETURN", "-j DROP"], "{matches}");
+    }
+}
+
+#[test]
+fn a_skipped_exemption_is_found_if_a_copied_drop_follows() {
+    for (rules, is_found) in [
+        ("-A -d 172.18.0.5/32 -j ACCEPT\n-A -j DROP", true),
+        ("-A -o br-0123456789ab -j a\n-A a -j ACCEPT\n-A -j DROP", true),
+        ("-A -j a\n-A a -d 172.18.0.5/32 -j ACCEPT\n-A -j DROP", true),
+        ("-A -j a\n-A a -d 172.18.0.5/32 -j RETURN\n-A -j DROP", false),
+        ("-A -i eth0 -j DROP\n-A -d 172.18.0.5/32 -j ACCEPT", false),
+        ("-A -m conntrack --ctorigdstport 8080 -j ACCEPT\n-A -j DROP", false),
+        ("-A -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT\n-A -j DROP", false),
+        ("-A -i docker0 -o docker0 -j ACCEPT\n-A -j DROP", false),
+        ("-P INPUT DROP\n-A -d 172.18.0.5/32 -j ACCEPT\n-A -j DROP", false),
+    ] {
+        let table = table_with(&rules.replace("-A -", "-A DOCKER-USER -"));
+        assert_eq!(table.skipped_exemption(open_port(tcp_port("0.0.0.0:8080", 80))).is_some(), is_found, "{rules}");
+    }
+}
+
+#[test]
+fn a_port_keeps_its_copy_unless_input_admits_only_named_sources() {
+    let ufw = "-P INPUT DROP\n-A INPUT -i lo -j ACCEPT\n-A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT";
+    for (default, input, has_copy) in [
+        ("", "-A -s 198.51.100.7/32 -j DROP", true),
+        (ufw, "-A -s 198.51.100.7/32 -j DROP\n-A -j ACCEPT", true),
+        (ufw, "-A -j limit-accept\n-A limit-accept -j ACCEPT", true),
+        (ufw, "-A -i eth0 -j ACCEPT", true),
+        (ufw, "-A -s 198.51.100.7/32 -j ACCEPT", false),
+    ] {
+        let input = input.replace("-A -", "-A INPUT -p tcp -m tcp --dport 8080 -");
+        assert_eq!(!copied(&format!("{default}\n{input}\n{STRANGERS}")).is_empty(), has_copy, "{input}");
+    }
+}
+
+#[test]
+fn only_rules_without_a_jump_are_worth_a_second_reading() {
+    assert!(FilterTable::parse(STRANGERS, Vec::new()).skips_user_rules());
+    assert!(!FilterTable::parse("-A DOCKER-USER -j RETURN", Vec::new()).skips_user_rules());
+    assert!(!table_with(STRANGERS).skips_user_rules());
 }
 
 #[test]

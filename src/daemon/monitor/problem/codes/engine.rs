@@ -128,6 +128,10 @@ problems! {
         Host docker_user_missed[port](rule, command) => "port {port} is open despite the rule `{rule}`"
             Because "vxmesh applies DOCKER-USER only to containers' own ports, and only rules that can match in INPUT"
             Do "run `{command}`";
+        Host docker_user_exemption_missed[port](rule) => "port {port} may be closed despite the rule `{rule}`"
+            Because "vxmesh applies DOCKER-USER in INPUT, where that rule cannot match"
+            Do "make the rule match only clients, and the published port that it is for by \
+                `-m conntrack --ctorigdstport`";
         Host docker_user_egress_missed(rule) => "containers off Docker's bridge may reach what DOCKER-USER refuses"
             Because "vxmesh cannot evaluate the rule `{rule}`"
             When "if the rule is for incoming traffic"

@@ -146,6 +146,7 @@ impl Cluster {
             origin: None,
             engine_bridge: false,
             bridge_ports: Vec::new(),
+            addresses_on_other_drivers: Vec::new(),
             pauses_bridges: false,
             neighbour_effect: Default::default(),
             host_gateway: false,
