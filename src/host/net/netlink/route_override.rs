@@ -202,9 +202,8 @@ impl RouteOverride<'_> {
             let closed = || self.closed_ports.iter().map(|ports| rule().with_source_ports(ports));
             // docker-proxy's clients come from the host.
             steps.push(hosts.iter().flat_map(|host| closed().map(|rule| rule.to(*host).prohibited())).collect());
-            steps.push(
-                closed().map(|rule| rule.with(RuleAttribute::SuppressPrefixLen(0)).to_table(MAIN_TABLE)).collect(),
-            );
+            steps
+                .push(closed().map(|rule| rule.with(RuleAttribute::SuppressPrefixLen(0)).lookup(MAIN_TABLE)).collect());
             steps.push(closed().map(OverrideRule::prohibited).collect());
         }
 
@@ -214,8 +213,8 @@ impl RouteOverride<'_> {
             MovedTraffic::OpenConnections => {
                 let ours = self.ways_out.iter().map(|way| way.address).filter(is_of_family);
                 let from_ours = || ours.clone().map(|address| rule().from(address));
-                steps.push(from_ours().map(|rule| rule.with(unless_by_bridge.clone()).to_table(MAIN_TABLE)).collect());
-                steps.push(from_ours().map(|rule| rule.to_table(WAY_OUT_TABLE)).collect());
+                steps.push(from_ours().map(|rule| rule.with(unless_by_bridge.clone()).lookup(MAIN_TABLE)).collect());
+                steps.push(from_ours().map(|rule| rule.lookup(WAY_OUT_TABLE)).collect());
             }
             MovedTraffic::All => {
                 let replies = own.iter().map(|address| rule().from(*address));
@@ -229,16 +228,12 @@ impl RouteOverride<'_> {
                 let mark = [RuleAttribute::FwMark(FORWARDED_REPLY_MARK), RuleAttribute::FwMask(FORWARDED_REPLY_MARK)];
                 let forwarded_replies = mark.into_iter().fold(rule(), OverrideRule::with);
                 steps.push(
-                    replies
-                        .chain(udp_replies)
-                        .chain([forwarded_replies])
-                        .map(|rule| rule.to_table(MAIN_TABLE))
-                        .collect(),
+                    replies.chain(udp_replies).chain([forwarded_replies]).map(|rule| rule.lookup(MAIN_TABLE)).collect(),
                 );
-                steps.push(to_host.map(|rule| rule.to_table(WAY_OUT_TABLE)).collect());
-                steps.push(vec![rule().with(RuleAttribute::SuppressPrefixLen(0)).to_table(MAIN_TABLE)]);
-                steps.push(vec![rule().with(unless_by_bridge).to_table(MAIN_TABLE)]);
-                steps.push(vec![rule().to_table(WAY_OUT_TABLE)]);
+                steps.push(to_host.map(|rule| rule.lookup(WAY_OUT_TABLE)).collect());
+                steps.push(vec![rule().with(RuleAttribute::SuppressPrefixLen(0)).lookup(MAIN_TABLE)]);
+                steps.push(vec![rule().with(unless_by_bridge).lookup(MAIN_TABLE)]);
+                steps.push(vec![rule().lookup(WAY_OUT_TABLE)]);
             }
         }
 
@@ -280,7 +275,7 @@ impl OverrideRule {
         self
     }
 
-    fn to_table(mut self, table: u32) -> OverrideRule {
+    fn lookup(mut self, table: u32) -> OverrideRule {
         self.0.header.action = RuleAction::ToTable;
         self.with(RuleAttribute::Table(table))
     }
