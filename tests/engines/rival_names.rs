@@ -100,8 +100,9 @@ fn a_name_on_an_earlier_bridge_is_not_taken_over() {
     host.run("docker start db");
     wait_answer(host, "app", CLOUD_APP);
     host.run("vxmesh policy allow front a.test");
-    wait_answer(host, "app", RIVAL);
-    expect_explanation(host, "not db on cloud, because domain rules block Docker's resolver");
+    // The allowlist blocks Docker's resolver, and the order stays.
+    assert_eq!(["app", "app.wiki", "app.proxy"].map(|name| host.run(&dig(host, name))), [CLOUD_APP, WIKI_APP, RIVAL]);
+    expect_explanation(host, "while no app runs on cloud, the name means rival on proxy: use app.cloud");
 }
 
 #[test]
@@ -161,7 +162,7 @@ fn a_link_comes_first_also_under_an_allowlist_and_after_a_restart() {
     };
     expect_links();
     host.run("vxmesh policy allow front b.test");
-    wait_answer(host, "wiki-app", "");
+    assert_eq!(host.run(&dig(host, "wiki-app")), WIKI_APP);
     expect_links();
     host.kill_vxmesh();
     host.start_vxmesh();

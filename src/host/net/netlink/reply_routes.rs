@@ -353,7 +353,7 @@ fn priority_before(rules: &[RuleMessage]) -> u32 {
 
 /// Whether a rule that the kernel lists is the wanted one. Before Linux 4.17, rules have no protocol and no ports, and
 /// then apply to all.
-pub(super) fn is_same_rule(listed: &RuleMessage, wanted: &RuleMessage) -> bool {
+fn is_same_rule(listed: &RuleMessage, wanted: &RuleMessage) -> bool {
     let has_ports = listed.attributes.iter().any(|attribute| matches!(attribute, RuleAttribute::SourcePortRange(_)));
     let has_all_attributes = wanted.attributes.iter().all(|attribute| match attribute {
         RuleAttribute::SourcePortRange(_) | RuleAttribute::IpProtocol(_) if !has_ports => true,

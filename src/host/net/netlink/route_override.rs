@@ -26,7 +26,7 @@ use vxmesh_datapath::core::family::IpFamily;
 use vxmesh_datapath::workers::fallback::is_kernel_before;
 
 use super::reply_routes::{
-    OVERRIDE_PRIORITIES, ReplyPorts, ignoring, is_foreign_rule, is_same_rule, match_source_ports, priority_of,
+    OVERRIDE_PRIORITIES, ReplyPorts, ignoring, is_foreign_rule, match_source_ports, priority_of,
 };
 use super::routes::{default_route, family, gateways_in, is_in_main_table, route_to};
 use super::{KernelLink, Netlink, refused};
@@ -289,13 +289,13 @@ impl OverrideRule {
 /// Whether a rule that the kernel lists is the wanted one, and has no further condition.
 fn is_same_override(listed: &RuleMessage, wanted: &RuleMessage) -> bool {
     let is_condition = |attribute: &&RuleAttribute| {
-        use RuleAttribute::{Source, SourcePortRange, SuppressIfGroup, SuppressPrefixLen};
-        matches!(attribute, Source(_) | SourcePortRange(_) | SuppressIfGroup(BRIDGE_GROUP) | SuppressPrefixLen(0))
+        use RuleAttribute::{Destination, FwMark, Source, SourcePortRange, SuppressIfGroup, SuppressPrefixLen};
+        let is_match = matches!(attribute, Source(_) | Destination(_) | SourcePortRange(_) | FwMark(_));
+        is_match || matches!(attribute, SuppressIfGroup(BRIDGE_GROUP) | SuppressPrefixLen(0))
     };
-    let mut conditions = listed.attributes.iter().filter(is_condition);
-    is_same_rule(listed, wanted)
-        && listed.header.action == wanted.header.action
-        && conditions.all(|condition| wanted.attributes.contains(condition))
+    listed.header.action == wanted.header.action
+        && wanted.attributes.iter().all(|attribute| listed.attributes.contains(attribute))
+        && listed.attributes.iter().filter(is_condition).all(|condition| wanted.attributes.contains(condition))
 }
 
 fn unreachable_route(family: IpFamily) -> RouteMessage {
