@@ -79,6 +79,8 @@ pub(crate) struct EnforcementReport {
     pub(crate) has_docker_ports: bool,
     /// The addresses of the other containers on its bridges, to which no rule applies.
     pub(crate) neighbours: Vec<RangeInclusive<IpAddr>>,
+    /// The host's addresses on those of its bridges where its egress rules do not apply.
+    pub(crate) open_gateways: Vec<IpAddr>,
     /// The one of `problems` that says how it gets around its egress rules.
     pub(crate) egress_bypass: Option<String>,
     pub(crate) problems: Vec<String>,

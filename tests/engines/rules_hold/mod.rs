@@ -27,7 +27,7 @@ use crate::policy_names::within;
 
 /// Each source, kind of bridge and sequel at least once.
 const GATE_CELLS: &str = "container-gwbridge-nothing,network-gwbridge-nothing,service-before-nothing,\
-    label-before-nothing,networkopts-before-nothing,container-before-restart,label-alone-connect,\
+    label-before-nothing,networkopts-after-nothing,container-before-restart,label-alone-connect,\
     container-gwbridge-connect,driveropts-after-reconnect,container-after-edit,network-alone-downup,\
     container-gwbridge-daemon,label-before-reboot";
 
@@ -156,7 +156,9 @@ fn check(lab: &OutsidersLab, project: &Project, when: &str, grace: Grace) -> Res
     let mut faults = Vec::new();
     holds_within(SETTLE_TIMEOUT, || {
         faults = prober.faults();
-        if !prober.is_exempt() && host.has_problem("bypass_by_interface", &[&app.name]) {
+        // Some cells have a rate, to stay off `docker_gwbridge`. The clients of Docker's ports do bypass that.
+        let limit: &[&str] = if app.has_dockers_ports { &["rules"] } else { &[] };
+        if !prober.is_exempt() && host.has_problem("bypass_by_interface", &[&[&*app.name], limit].concat()) {
             faults.push(Fault::other("status reports bypass_by_interface".to_owned()));
         }
         faults.is_empty() || (grace == Grace::FailsClosed && faults.iter().any(|fault| fault.is_leak))

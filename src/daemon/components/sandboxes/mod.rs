@@ -170,6 +170,7 @@ impl KnownSandbox {
             holds_egress: bridges.is_some_and(|needs| self.guard.holds_egress(needs)),
             holds_ingress: bridges.is_some_and(|needs| self.guard.holds_ingress(needs)),
             has_docker_ports: bridges.is_some_and(BridgeNeeds::has_docker_ports),
+            open_gateways: bridges.map(|needs| self.guard.open_gateways(needs)).unwrap_or_default(),
             neighbours: self.guard.neighbours(),
             egress_bypass: self.egress_bypass().map(|problem| problem.what),
             problems: problems.map(|problem| problem.what).collect(),

@@ -92,6 +92,11 @@ pub(super) fn bypass_decision(
             by.name
         ),
         (Direction::Egress, Some(problem)) => format!("can bypass the rules: {problem}"),
+        (Direction::Egress, None) if report.open_gateways.contains(&address) => format!(
+            "can bypass the rules: {address} is the gateway of a bridge network of {}, which only egress rules of the \
+             container or its service close",
+            by.name
+        ),
         _ => return None,
     };
     let reason = format!("{} {outcome}", connection_text(check, target));

@@ -107,6 +107,7 @@ impl BridgeGuard {
             self.prepare(needs);
         }
         if self.finder.bridges.is_empty() && !self.is_installed {
+            self.bridge_with_default_route = None;
             return Ok(());
         }
         self.read_routes(netlink, ours)?;
@@ -281,6 +282,13 @@ impl BridgeGuard {
     /// The addresses of the other containers on the bridges, to which no rule applies.
     pub(in crate::daemon) fn neighbours(&self) -> Vec<RangeInclusive<IpAddr>> {
         self.finder.bridges.iter().flat_map(DockerBridge::neighbours).flatten().collect()
+    }
+
+    /// The host's addresses on the bridges that the container's egress rules leave open.
+    pub(in crate::daemon) fn open_gateways(&self, needs: &BridgeNeeds) -> Vec<IpAddr> {
+        let is_closed = |bridge: &&DockerBridge| self.moved == MovedTraffic::All && bridge.is_within(needs.egress);
+        let open = self.finder.bridges.iter().filter(|bridge| !is_closed(bridge));
+        open.flat_map(|bridge| &bridge.attached.host_addresses).copied().collect()
     }
 
     /// The container's addresses on the bridges where its ingress rules apply.
