@@ -87,7 +87,10 @@ impl Pod<'_> {
             field(8, &linux),
         ];
         let answer = call(host, "RunPodSandbox", &field(1, &config.concat()));
-        Pod { host, id: String::from_utf8(answer[2..].to_vec()).unwrap() }
+        let pod = Pod { host, id: String::from_utf8(answer[2..].to_vec()).unwrap() };
+        // containerd answers once the pod's process has started, which is before its server listens.
+        wait_until("the pod's server listens", || pod.try_run("netstat -ltn | grep ':80 '").status.success());
+        pod
     }
 
     /// Runs a command in the pod.
