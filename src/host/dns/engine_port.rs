@@ -59,7 +59,7 @@ impl EngineRedirect {
         let mut failure = None;
         if let Some(old) = installed.filter(|old| *old != wanted) {
             let is_closing = old == OtherPorts::Open;
-            let changed = self.in_sandbox(|| match Nftables::in_use() {
+            let changed = self.in_sandbox(|| match Nftables::in_use()? {
                 Some(nftables) => nftables.dnat_to(ports, wanted),
                 None if is_closing && install_by_nftables(ports, wanted).is_ok() => Ok(()),
                 None => iptables::filter(ports, wanted),
@@ -111,7 +111,7 @@ fn other_ports(is_closed: bool, has_api: bool) -> OtherPorts {
 /// Call this on a thread in the sandbox's namespace.
 pub(super) fn install(ports: ResolverPorts, are_inherited: bool, closed: bool) -> Result<(), Error> {
     let others = other_ports(closed, false);
-    if let Some(nftables) = Nftables::in_use() {
+    if let Some(nftables) = Nftables::in_use()? {
         return nftables.dnat_to(ports, others);
     }
     if closed && install_by_nftables(ports, others).is_ok() {
@@ -141,8 +141,8 @@ pub(super) fn install_by_nftables(ports: ResolverPorts, others: OtherPorts) -> R
 }
 
 fn withdraw(ports: ResolverPorts, was_closed: bool) -> Result<(), Error> {
-    match Nftables::in_use() {
-        Some(nftables) if nftables.is_of_engine() => return nftables.withdraw(),
+    match Nftables::in_use()? {
+        Some(nftables) if nftables.is_of_engine()? => return nftables.withdraw(),
         // Rules in iptables may date from before the container had rules about names.
         Some(nftables) => nftables.withdraw()?,
         None if was_closed => iptables::filter(ports, OtherPorts::Open)?,

@@ -40,11 +40,13 @@ const DNS_NFT_PRIORITY: c_int = libc::NF_IP_PRI_NAT_DST - 1;
 
 impl Nftables {
     /// As [`Nftables::open`], if the engine or an earlier call has a table there.
-    pub(super) fn in_use() -> Option<Nftables> {
-        Nftables::open().ok().filter(|nftables| nftables.is_of_engine() || nftables.has_table(DNS_NFT_TABLE))
+    pub(super) fn in_use() -> Result<Option<Nftables>, Error> {
+        let Some(nftables) = Nftables::open_if_in_kernel()? else { return Ok(None) };
+        let is_in_use = nftables.is_of_engine()? || nftables.has_table(DNS_NFT_TABLE)?;
+        Ok(is_in_use.then_some(nftables))
     }
 
-    pub(super) fn is_of_engine(&self) -> bool {
+    pub(super) fn is_of_engine(&self) -> Result<bool, Error> {
         self.has_table(DOCKER_NFT_TABLE)
     }
 

@@ -341,11 +341,13 @@ impl SandboxVisitor {
         let rules = || known.values().flat_map(|sandbox| sandbox.guard.host_rules());
         if filter.is_due() || !rules().eq(&filter.filter().rules) {
             let wanted = AddressFilter { rules: rules().cloned().collect(), ..AddressFilter::default() };
-            // Without a thread, the next refresh tries again.
-            _ = self.shared.own.run(|| {
+            let entered = self.shared.own.run(|| {
                 filter.sync(wanted);
                 Ok(())
             });
+            if let Err(e) = entered {
+                filter.fail(&e);
+            }
         }
 
         for sandbox in known.values_mut() {

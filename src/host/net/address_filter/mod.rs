@@ -59,7 +59,10 @@ impl KeptFilter {
             return;
         }
 
-        let firewall = Firewall::of_namespace();
+        let firewall = match Firewall::of_namespace() {
+            Ok(firewall) => firewall,
+            Err(e) => return self.fail(&e),
+        };
         let is_in_force = is_same && !self.is_stale && self.error.is_none() && firewall.has_chains_of(&wanted);
         if !is_in_force {
             self.error = firewall.install(&wanted).err().map(|e| e.to_string());
@@ -70,16 +73,22 @@ impl KeptFilter {
         self.filter = wanted;
         self.is_stale = false;
     }
+
+    /// Records that [`KeptFilter::sync`] could not begin. The next call tries again.
+    pub(crate) fn fail(&mut self, error: &Error) {
+        self.error = Some(error.to_string());
+        self.is_stale = true;
+    }
 }
 
 /// Whether the calling thread's namespace has a filter, or that cannot be told.
 pub(crate) fn has_filter_here() -> bool {
-    !Firewall::of_namespace().has_chains_of(&AddressFilter::default())
+    !Firewall::of_namespace().is_ok_and(|firewall| firewall.has_chains_of(&AddressFilter::default()))
 }
 
 /// Removes the filter of the calling thread's namespace.
 pub(crate) fn remove_filter_here() -> Result<(), Error> {
-    Firewall::of_namespace().install(&AddressFilter::default())
+    Firewall::of_namespace()?.install(&AddressFilter::default())
 }
 
 enum Firewall {
@@ -88,8 +97,8 @@ enum Firewall {
 }
 
 impl Firewall {
-    fn of_namespace() -> Firewall {
-        Nftables::open().ok().filter(Nftables::is_in_kernel).map_or(Firewall::Iptables, Firewall::Nftables)
+    fn of_namespace() -> Result<Firewall, Error> {
+        Ok(Nftables::open_if_in_kernel()?.map_or(Firewall::Iptables, Firewall::Nftables))
     }
 
     /// Replaces the filter. No packet meets half of it.

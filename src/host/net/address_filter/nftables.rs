@@ -48,7 +48,7 @@ const ICMPV6_PROHIBITED: u8 = 1;
 pub(super) fn install(nftables: &Nftables, filter: &AddressFilter) -> Result<(), Error> {
     let mut requests = Vec::new();
     for family in IpFamily::BOTH {
-        if nftables.has_table(filter_table(family)) {
+        if nftables.has_table(filter_table(family))? {
             requests.push(filter_table(family).deletion());
         }
         if filter.has_rules_for(family) {
@@ -63,7 +63,9 @@ pub(super) fn install(nftables: &Nftables, filter: &AddressFilter) -> Result<(),
 }
 
 pub(super) fn has_tables_of(nftables: &Nftables, filter: &AddressFilter) -> bool {
-    IpFamily::BOTH.into_iter().all(|family| nftables.has_table(filter_table(family)) == filter.has_rules_for(family))
+    IpFamily::BOTH.into_iter().all(|family| {
+        nftables.has_table(filter_table(family)).is_ok_and(|has_table| has_table == filter.has_rules_for(family))
+    })
 }
 
 /// The requests that create the table of one family.

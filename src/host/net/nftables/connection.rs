@@ -10,25 +10,46 @@ use vxmesh_datapath::core::family::IpFamily;
 use super::message::{NFT_NLMSGHDR_LEN, NftTable, message};
 use crate::host::error::{Error, failed};
 
+const CONNECT_FAILURE: &str = "cannot open a netlink socket for nftables";
+
 /// A connection to the nftables of one namespace.
 pub(in crate::host) struct Nftables(Socket);
 
 impl Nftables {
     /// Connects in the calling thread's namespace.
     pub(in crate::host) fn open() -> Result<Nftables, Error> {
+        Nftables::connect().map_err(failed(CONNECT_FAILURE))
+    }
+
+    /// As [`Nftables::open`], with `None` if the kernel has no nf_tables for this process. Kernels and security modules
+    /// refuse with many errors, so only a shortage counts as a failure.
+    pub(in crate::host) fn open_if_in_kernel() -> Result<Option<Nftables>, Error> {
+        // The netlink for netfilter also serves conntrack and ipset, so it may be there without nf_tables.
+        let any_table = NftTable { family: IpFamily::V4, name: "vxmesh" };
+        match Nftables::connect().and_then(|nftables| nftables.look_up(any_table).map(|_| nftables)) {
+            Err(e) if is_shortage(&e) => Err(failed(CONNECT_FAILURE)(e)),
+            answered => Ok(answered.ok()),
+        }
+    }
+
+    fn connect() -> io::Result<Nftables> {
         let netfilter = Some(Protocol::from(libc::NETLINK_NETFILTER));
-        let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), netfilter);
-        socket.map(Nftables).map_err(failed("cannot open a netlink socket for nftables"))
+        Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), netfilter).map(Nftables)
     }
 
-    pub(in crate::host) fn has_table(&self, table: NftTable) -> bool {
-        self.send(&table.lookup()).is_ok()
+    pub(in crate::host) fn has_table(&self, table: NftTable) -> Result<bool, Error> {
+        match self.look_up(table) {
+            // Before Linux 4.16, each family is a module.
+            Err(e) if e.raw_os_error() == Some(libc::EAFNOSUPPORT) => Ok(false),
+            found => found.map_err(failed(format!("cannot look up the nftables table {}", table.name))),
+        }
     }
 
-    /// Whether the kernel has nf_tables. Its netlink for netfilter also serves conntrack and ipset.
-    pub(in crate::host) fn is_in_kernel(&self) -> bool {
-        let answer = self.send(&NftTable { family: IpFamily::V4, name: "vxmesh" }.lookup());
-        answer.err().is_none_or(|e| e.kind() == io::ErrorKind::NotFound)
+    fn look_up(&self, table: NftTable) -> io::Result<bool> {
+        match self.send(&table.lookup()) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
+            answer => answer.map(|()| true),
+        }
     }
 
     /// Makes all `requests` in one transaction.
@@ -60,4 +81,8 @@ impl Nftables {
             }
         }
     }
+}
+
+fn is_shortage(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::ENOBUFS))
 }
