@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::host::inspect::doctor::{KernelFinding, KernelPart};
+use crate::host::inspect::kernel::{KernelFinding, KernelPart};
 
 /// Software that provides container networking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -19,6 +19,7 @@ use crate::host::dns::{GatewayResolvConfs, container_files, etc_netns, nofollow,
 use crate::host::helper::channel::HelperReply;
 use crate::host::helper::protocol::{HelperError, HelperSetup, is_in_etc_netns, refusal};
 use crate::host::helper::{HelperRequest, NamespaceRequest};
+use crate::host::inspect::bridging;
 use crate::host::net::{address_filter, docker_user, iptables};
 use crate::host::os::socket_file;
 use crate::host::privsep::system_files;
@@ -95,6 +96,7 @@ impl RootHelper {
             HelperRequest::DeviceAbove(path) => HelperReply::of(netns_paths::device_of(&path)),
             HelperRequest::InNamespace(request) => in_namespace(request, &fds),
             HelperRequest::LoadQueueFilter => load_tap_queue_bpf_filter(),
+            HelperRequest::ProbeBridging => HelperReply::of(bridging::probe()?),
 
             // The host's files, and the containers' resolv.conf.
             HelperRequest::ReadSystemFile(file) => HelperReply::of(system_files::read(file)?),

@@ -137,21 +137,18 @@ fn try_to_get_around_the_rules(lab: &BridgeLab) {
 }
 
 mod long {
-    use std::fs;
-
     use super::*;
     use crate::firewalls::{CONFINED, replace};
 
     #[test]
-    #[ignore = "long"]
+    #[ignore = "tests/long runs it"]
     fn the_rules_hold_without_nf_tables_also_for_a_confined_daemon() {
         need!(can_run().and_then(|()| support::tool("iptables-legacy")));
         let underlay = Underlay::new();
         let host = Host::without_engine(&underlay, 1);
-        fs::write(host.file("/run/without_nftables.c"), include_str!("without_nftables.c")).unwrap();
-        host.run("cc -o /run/without-nftables /run/without_nftables.c");
+        host.compile_without_netfilter("-DKEEP_LEGACY");
         host.choose_docker();
-        replace(&host, "vxmesh", &CONFINED.replace("exec ", "exec /run/without-nftables "));
+        replace(&host, "vxmesh", &CONFINED.replace("exec ", "exec /run/without-netfilter "));
         for program in ["iptables", "ip6tables", "iptables-save", "iptables-restore", "ip6tables-restore"] {
             host.run(&format!("ln -s $(command -v xtables-legacy-multi) /run/bin/{program}"));
         }
@@ -173,7 +170,7 @@ mod long {
     }
 
     #[test]
-    #[ignore = "long"]
+    #[ignore = "tests/long runs it"]
     fn without_docker_proxy_a_masqueraded_container_does_not_pass_for_the_host() {
         need!(can_run());
         let underlay = Underlay::new();
@@ -196,7 +193,7 @@ mod long {
     }
 
     #[test]
-    #[ignore = "long"]
+    #[ignore = "tests/long runs it"]
     fn a_container_that_forwards_its_port_inwards_still_answers() {
         need!(can_run());
         let lab = BridgeLab::start(Docker::Current);
@@ -220,7 +217,7 @@ mod long {
         "sh -c 'for port in 82 81; do get 192.0.2.9 $port | grep -q . && echo $port & done; wait; echo done; exec web'";
 
     #[test]
-    #[ignore = "long"]
+    #[ignore = "tests/long runs it"]
     fn with_docker_28_a_label_holds_from_the_first_packet() {
         need!(can_run().and_then(|()| engines::has_current_docker()));
         let lab = BridgeLab::start(Docker::Current);
@@ -244,7 +241,7 @@ mod long {
     }
 
     #[test]
-    #[ignore = "long"]
+    #[ignore = "tests/long runs it"]
     fn the_route_of_a_vpn_or_a_gateway_container_stays_and_is_reported() {
         need!(can_run());
         let lab = BridgeLab::start(Docker::Current);
@@ -277,7 +274,7 @@ mod long {
     }
 
     #[test]
-    #[ignore = "long"]
+    #[ignore = "tests/long runs it"]
     fn the_override_ends_with_the_last_rule_or_network_and_cuts_no_connection() {
         need!(can_run());
         let lab = BridgeLab::start(Docker::Current);
@@ -306,7 +303,7 @@ mod long {
     }
 
     #[test]
-    #[ignore = "long"]
+    #[ignore = "tests/long runs it"]
     fn beside_only_internal_networks_nothing_moves_and_the_bypass_is_reported() {
         need!(can_run());
         let lab = BridgeLab::start(Docker::Current);
@@ -323,7 +320,7 @@ mod long {
     }
 
     #[test]
-    #[ignore = "long"]
+    #[ignore = "tests/long runs it"]
     fn a_family_that_our_network_lacks_is_unreachable_and_its_clients_are_judged() {
         need!(can_run().and_then(|()| engines::has_current_docker()));
         let lab = BridgeLab::start(Docker::Current);
@@ -347,7 +344,7 @@ mod long {
     }
 
     #[test]
-    #[ignore = "long"]
+    #[ignore = "tests/long runs it"]
     fn without_a_filter_only_the_ports_with_refused_clients_are_closed() {
         need!(can_run());
         let lab = BridgeLab::start(Docker::Current);

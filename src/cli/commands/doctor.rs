@@ -21,7 +21,8 @@ use crate::host::config::user_dirs::{config_of, is_users_socket};
 use crate::host::config::{DaemonOptions, DaemonSettings, default_ports};
 use crate::host::inspect::doctor::fallbacks::{self, FallbackFinding};
 use crate::host::inspect::doctor::ports::{self, PortFinding};
-use crate::host::inspect::doctor::{self, KernelFinding, KernelPart, rootless};
+use crate::host::inspect::doctor::rootless;
+use crate::host::inspect::kernel::{self, KernelFinding, KernelPart};
 use crate::host::os::build_profile::{UNOPTIMIZED_NOTE, is_unoptimized};
 
 /// The kernel features that vxmesh cannot work without.
@@ -93,7 +94,7 @@ impl DoctorReport {
     /// configuration and the daemon's ports. Whatever keeps vxmesh from running is an obstacle in the report. No daemon
     /// needs to be running. `config` is the value of `--config`.
     fn examine(client: &Client, config: Option<PathBuf>) -> DoctorReport {
-        let mut kernel = doctor::examine();
+        let mut kernel = kernel::examine(&KernelPart::ALL);
         let engines = features::installed();
         let has_docker = engines.contains(&Engine::Docker);
         let rootless_findings = examine_rootless(client, &mut kernel);
@@ -247,7 +248,7 @@ fn obstacles(kernel: &[KernelFinding], ports: &[PortFinding]) -> Vec<String> {
     for finding in kernel {
         if REQUIRED_KERNEL_PARTS.contains(&finding.part) && finding.works == Some(false) {
             let why = finding.why.as_deref().unwrap_or_default();
-            obstacles.push(format!("the kernel does not provide {} on this host: {why}", name(finding.part)));
+            obstacles.push(format!("the kernel does not provide {} on this host: {why}", finding.part.name()));
         }
     }
 
@@ -301,8 +302,9 @@ fn verdict(report: &DoctorReport) -> String {
 }
 
 fn kernel(findings: &[KernelFinding]) -> String {
-    let rows =
-        findings.iter().map(|finding| vec![name(finding.part).to_owned(), answer(finding.works), reason(&finding.why)]);
+    let rows = findings
+        .iter()
+        .map(|finding| vec![finding.part.name().to_owned(), answer(finding.works), reason(&finding.why)]);
     output::table(&["KERNEL", "WORKS", "WHY NOT"], rows)
 }
 
@@ -313,7 +315,7 @@ fn failures(failures: &[BrokenEngineFeature]) -> String {
 
     let rows = failures.iter().map(|failure| {
         let instead = failure.instead.unwrap_or("-");
-        row([failure.feature, name(failure.lacks), &answer(Some(failure.silent)), instead])
+        row([failure.feature, failure.lacks.name(), &answer(Some(failure.silent)), instead])
     });
     let mut text = output::table(&["FAILS HERE", "LACKS", "SILENT", "INSTEAD"], rows);
     if failures.iter().any(|failure| failure.silent) {
@@ -341,19 +343,6 @@ fn ports(ports: &[PortFinding]) -> String {
         vec![format!("{}/{}", port.port, port.protocol), port.purpose.to_owned(), state]
     });
     output::table(&["PORT", "FOR", "STATE"], rows)
-}
-
-fn name(part: KernelPart) -> &'static str {
-    match part {
-        KernelPart::Namespaces => "namespaces",
-        KernelPart::Tun => "tun",
-        KernelPart::Veth => "veth",
-        KernelPart::Bridge => "bridge",
-        KernelPart::Nat => "nat",
-        KernelPart::Vxlan => "vxlan",
-        KernelPart::IpVs => "ip_vs",
-        KernelPart::Esp => "esp",
-    }
 }
 
 fn answer(yes: Option<bool>) -> String {

@@ -53,6 +53,8 @@ pub(crate) enum HelperRequest {
     /// Comes with the descriptor of a network namespace, to run in.
     InNamespace(NamespaceRequest),
     LoadQueueFilter,
+    /// Whether the kernel has what bridge networks need.
+    ProbeBridging,
 
     ReadSystemFile(SystemFile),
     ReadResolverFile(PathBuf),
@@ -247,6 +249,7 @@ impl HelperRequest {
                 | NamespaceRequest::InstallFilter(_),
             )
             | HelperRequest::LoadQueueFilter
+            | HelperRequest::ProbeBridging
             | HelperRequest::ReadSystemFile(_)
             | HelperRequest::StartEdge
             | HelperRequest::FindEdges

@@ -73,10 +73,15 @@ pub(crate) fn try_run(call: IptablesCall) -> Result<IptablesOutcome, Error> {
     }
 
     let why = format!("{program} {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim());
-    if ABSENCE_MESSAGES.iter().any(|message| why.contains(message)) {
+    if means_absence(&why) {
         return Ok(IptablesOutcome::Absent(why));
     }
     Err(Error::Failed(why))
+}
+
+/// Whether an error message of iptables says that a chain, a table or the kernel's netfilter is not there.
+pub(in crate::host) fn means_absence(message: &str) -> bool {
+    ABSENCE_MESSAGES.iter().any(|words| message.contains(words))
 }
 
 /// Applies all commands of `script` at once, and leaves other rules alone. A confined daemon cannot call this: the root
@@ -97,7 +102,8 @@ pub(super) fn restore(is_ipv6: bool, script: &str) -> Result<(), Error> {
     written.map_err(failed(format!("cannot write to {program}")))
 }
 
-fn command(program: &str) -> Command {
+/// The command for iptables or one of its siblings, which waits for their lock.
+pub(in crate::host) fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     command.args(["--wait", LOCK_TIMEOUT_SECONDS]);
 

@@ -103,6 +103,15 @@ docker commit --change 'CMD ["serve", "53"]' base dns-cache
 docker rm base
 "#;
 
+/// Puts dockerd and vxmesh behind the program of `without_netfilter.c`, until the next boot.
+const HIDE_NETFILTER: &str = r#"
+for program in dockerd vxmesh; do
+    printf '#!/bin/sh\nexec /run/without-netfilter %s "$@"\n' "$(realpath "$(command -v $program)")" >/run/script
+    install /run/script /run/bin/$program
+done
+sed -i 's/^{/{"iptables": false, "ip6tables": false, "bridge": "none", /' /etc/docker/daemon.json
+"#;
+
 /// Prints the state of a host, to explain a failed test.
 const STATE: &str = r#"
 set +e
@@ -184,10 +193,25 @@ impl Host {
         let mut host = Host::without_engine(underlay, number);
         host.later_docker = docker.directory(number);
         host.choose_docker();
-        host.start_docker();
-        host.run("tar -c -C /run/image . | docker import --change 'CMD [\"sh\"]' - busybox");
-        host.run("rm -r /run/image");
+        host.start_docker_with_image();
         host
+    }
+
+    /// As [`Host::start_with`], but dockerd and vxmesh find no netfilter in the kernel, and Docker has no bridge.
+    pub fn start_without_netfilter(underlay: &Underlay, number: u8, docker: Docker) -> Host {
+        let mut host = Host::without_engine(underlay, number);
+        host.later_docker = docker.directory(number);
+        host.choose_docker();
+        host.compile_without_netfilter("");
+        host.run(HIDE_NETFILTER);
+        host.start_docker_with_image();
+        host
+    }
+
+    fn start_docker_with_image(&self) {
+        self.start_docker();
+        self.run("tar -c -C /run/image . | docker import --change 'CMD [\"sh\"]' - busybox");
+        self.run("rm -r /run/image");
     }
 
     /// Starts a host without any engine. The files of the image `busybox` are in /run/image.
@@ -248,6 +272,12 @@ impl Host {
     pub fn compile_server(&self) {
         fs::write(self.file("/run/serve.c"), include_str!("serve.c")).unwrap();
         self.run("cc -static -o /run/serve /run/serve.c");
+    }
+
+    /// Makes /run/without-netfilter, the program of `without_netfilter.c`, with these options of the compiler.
+    pub fn compile_without_netfilter(&self, options: &str) {
+        fs::write(self.file("/run/without_netfilter.c"), include_str!("without_netfilter.c")).unwrap();
+        self.run(&format!("cc {options} -o /run/without-netfilter /run/without_netfilter.c"));
     }
 
     /// Connects a further interface to the hosts' network. `address` has a prefix length.
