@@ -211,8 +211,10 @@ fn in_namespace(request: NamespaceRequest, fds: &[OwnedFd]) -> io::Result<Helper
             HelperReply::of(docker_user::update_copy(is_ipv6, ports)?)
         }
         (NamespaceRequest::InstallFilter(filter), _) => HelperReply::of(address_filter::iptables::install(&filter)?),
-        (NamespaceRequest::SteerDns, [udp, tcp]) => HelperReply::of_fd(sk_lookup::steer(udp, tcp)?),
-        (NamespaceRequest::SteerDns, _) => Err(ErrorKind::InvalidInput.into()),
+        (NamespaceRequest::SteerDns { closes_others }, [udp, tcp]) => {
+            HelperReply::of_fd(sk_lookup::steer(udp, tcp, closes_others)?)
+        }
+        (NamespaceRequest::SteerDns { .. }, _) => Err(ErrorKind::InvalidInput.into()),
     })
 }
 

@@ -368,8 +368,8 @@ impl Control {
         let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
         let until = Instant::now() + ENGINE_SETUP_TIMEOUT;
 
-        // The container's process may start before its DNS is set up below. If its firewall rules name domains, even
-        // its first query must go through them, so this guard holds the queries back meanwhile.
+        // The container's process may start before its DNS is set up below. If even its first query must get to
+        // us, this guard holds the queries back meanwhile.
         let _held_queries = self.container_dns.intercept(*id, &attachment, until);
 
         let Some(namespace) = self.await_move(&attachment, until) else { return Ok(()) };

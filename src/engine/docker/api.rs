@@ -27,6 +27,7 @@ const DOCKER_API_TIMEOUT: Duration = Duration::from_secs(30);
 const TESTED_API_VERSION: u32 = 51;
 /// The API version of Docker 25, which refuses a second network with the same name.
 const UNIQUE_NETWORK_NAMES_API_VERSION: u32 = 44;
+const DOCKER_24_API_VERSION: u32 = 43;
 const DOCKER_28_API_VERSION: u32 = 48;
 
 /// The root helper's answer if it cannot reach dockerd.
@@ -92,6 +93,11 @@ impl DockerApi {
     /// Whether dockerd may create two networks with the same name. True while its version is unknown.
     pub(super) fn allows_duplicate_network_names(&self) -> bool {
         self.version.load(Relaxed) < UNIQUE_NETWORK_NAMES_API_VERSION
+    }
+
+    /// False while dockerd's version is unknown.
+    pub(super) fn is_before_docker_24(&self) -> bool {
+        (1..DOCKER_24_API_VERSION).contains(&self.version.load(Relaxed))
     }
 
     /// False while dockerd's version is unknown.

@@ -18,7 +18,6 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::runtime::Handle;
-use tokio::sync::Mutex;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 use vxmesh_controlplane::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN};
@@ -29,13 +28,13 @@ use super::client::DnsClient;
 use super::engine_port::{self, EngineRedirect, ResolverPorts};
 use super::framing::{read_message, write_message};
 use super::relayed_queries::{ENGINE_RESOLVER, FALLBACK_TIMEOUT, MAX_ENGINE_QUERIES, RelayedQueries, RelayedQuery};
+use super::sandbox_sockets::SandboxSocketOpener;
 use super::service::DnsResponder;
 use super::sockets::{DNS_QUERY_BATCH, DNS_SOCKET_BACKOFF, LOOPBACK_UDP_TRANSPORT, connections};
 use super::stored::StoredSockets;
 use crate::host::error::{Error, failed};
 use crate::host::net::netlink::Netlink;
 use crate::host::process::fd_store::DnsFd;
-use crate::host::sandbox::netns;
 use crate::host::thread_pools::blocking;
 
 /// Docker gives each of up to three upstream resolvers four seconds.
@@ -127,7 +126,8 @@ impl EngineDnsSockets {
     pub(super) async fn serve(self, service: Arc<DnsResponder>, redirect: Arc<EngineRedirect>) {
         let EngineDnsSockets { clients, engine, tcp, .. } = self;
         let client = DnsClient::Sandbox(redirect.identity);
-        let relay = EngineRelay { service, redirect, client, opening: Mutex::new(()) };
+        let opener = SandboxSocketOpener::new(redirect.sandbox.clone(), redirect.identity);
+        let relay = EngineRelay { service, redirect, client, opener };
         tokio::join!(
             relay.serve_udp(&clients, &engine),
             connections(&relay.service, &tcp, |query| relay.answer_over_tcp(query)),
@@ -159,8 +159,7 @@ struct EngineRelay {
     service: Arc<DnsResponder>,
     redirect: Arc<EngineRedirect>,
     client: DnsClient,
-    /// A socket in the sandbox takes a thread, and one container must not occupy many.
-    opening: Mutex<()>,
+    opener: SandboxSocketOpener,
 }
 
 /// Who answers a query.
@@ -351,26 +350,13 @@ impl EngineRelay {
         match self.await_route(DnsTransport::Tcp, &query).await {
             EngineRoute::Answer(answer) => Some(answer),
             EngineRoute::Engine { query, fallback } => {
-                let socket = self.open_socket().await.ok()?;
+                let socket = self.opener.open(TcpSocket::new_v4).await.ok()?;
                 let limit = if fallback.is_some() { FALLBACK_TIMEOUT } else { ENGINE_TCP_TIMEOUT };
                 let answer = timeout(limit, ask_engine(socket, &query)).await.ok().and_then(Result::ok);
                 self.pass_on(answer, fallback)
             }
             EngineRoute::Drop => None,
         }
-    }
-
-    async fn open_socket(&self) -> Result<TcpSocket, Error> {
-        let _turn = self.opening.lock().await;
-        let sandbox = self.redirect.sandbox.clone();
-        let identity = self.redirect.identity;
-        blocking(move || {
-            let Some(namespace) = netns::find(&sandbox, identity)? else {
-                return Err(Error::Failed("the container's network namespace is gone".to_owned()));
-            };
-            namespace.run(|| TcpSocket::new_v4().map_err(failed("cannot open a socket in the container")))
-        })
-        .await
     }
 }
 

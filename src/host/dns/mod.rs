@@ -6,6 +6,7 @@
 //! | `address` | 127.0.0.11, and its ports |
 //! | `bridge`, `bridge_watch` | DNS in front of the resolvers of Podman's bridges; finds those |
 //! | `engine_resolver` | DNS in front of Docker's own resolver |
+//! | `without_nat` | DNS in place of that resolver, where the kernel has no NAT |
 //! | `relayed_queries` | the queries that wait for that resolver |
 //! | `engine_names` | the names that Docker's resolver answers although the cluster has them |
 //! | `engine_port` | the DNAT rule for that, and the filter that closes Docker's resolver under rules |
@@ -13,6 +14,7 @@
 //! | `etc_netns` | /etc/netns/NAME, where `ip netns exec` takes files from |
 //! | `nofollow` | symlink-safe access to a container's files |
 //! | `sockets` | opens a sandbox's sockets inside its namespace, and serves them |
+//! | `sandbox_sockets` | opens a socket there, to ask a resolver |
 //! | `stored` | keeps them open while the daemon restarts |
 //! | `sk_lookup` | BPF sk_lookup, so that the sockets need not bind port 53 |
 //! | `service` | answers from what is published, forwards the rest |
@@ -49,21 +51,24 @@ mod oci_bundle;
 mod query_log;
 mod relayed_queries;
 mod resolv;
+mod sandbox_sockets;
 mod service;
 pub(crate) mod sk_lookup;
 mod sockets;
 mod stored;
 mod stub;
 mod upstream;
+mod without_nat;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use address::OtherPorts;
 pub(crate) use address::{DOCKER_API_PORT, RESOLVER_IP};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bridge::BridgeResolvers;
@@ -80,12 +85,13 @@ use resolv::ResolvConfRecord;
 pub(crate) use resolv::{
     RESOLV_CONF_HEADER, followed_resolv_conf_path, host_resolvers, resolv_conf_path, sandbox_resolv_conf,
 };
-use service::DnsResponder;
+use service::{DnsResponder, OwnResolvers};
 use sockets::DnsServerTask;
 use stored::StoredSockets;
 pub(crate) use stub::{StubLookup, local_query, look_up_host, look_up_inside, look_up_within};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use without_nat::ReplacementSockets;
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::{DnsView, DnsZone, forward};
@@ -94,6 +100,7 @@ use vxmesh_controlplane::tables::{Id, NetworkRecord, Tables};
 use vxmesh_datapath::core::plan::PortId;
 
 use super::error::Error;
+use super::inspect::bridging;
 use super::net::netlink::KernelEvents;
 use super::process::fd_store::FdStore;
 use super::sandbox::netns::{self, Namespace};
@@ -111,7 +118,7 @@ pub(crate) struct DnsServer {
     /// May be locked for long. Lock this before the state if both are needed.
     served: Mutex<ServedSandboxes>,
     /// The engines' sandboxes that have our sockets, with those that no task serves yet. Lock this last.
-    early: Mutex<BTreeMap<NamespaceId, Option<EngineDnsSockets>>>,
+    early: Mutex<BTreeMap<NamespaceId, Option<EarlySockets>>>,
     ports: ArcSwap<DnsClientsByPort>,
     /// The configured resolvers; the host's if empty.
     resolvers: ArcSwap<Vec<SocketAddr>>,
@@ -125,6 +132,15 @@ pub(crate) struct DnsServer {
     paused: watch::Sender<BTreeSet<NamespaceId>>,
     /// The sandboxes in which [`DOCKER_API_PORT`] stays open under rules about names.
     pub(crate) with_docker_api: ArcSwap<BTreeSet<NamespaceId>>,
+    /// Whether dockerd serves its resolver's port although it could not add the NAT rule for it.
+    pub(crate) engine_serves_without_nat: AtomicBool,
+}
+
+/// The sockets of a sandbox that its engine is still setting up.
+#[derive(Debug)]
+enum EarlySockets {
+    BeforeEngine(EngineDnsSockets),
+    InPlaceOfEngine(ReplacementSockets),
 }
 
 #[derive(Debug)]
@@ -166,6 +182,7 @@ impl DnsServer {
             unrestored: ArcSwap::default(),
             paused: watch::Sender::default(),
             with_docker_api: ArcSwap::default(),
+            engine_serves_without_nat: AtomicBool::new(false),
         };
         names.set_resolvers(resolvers);
         Ok(names)
@@ -321,8 +338,9 @@ impl DnsServer {
     fn stop_serving(&self, sandbox: NamespaceId, server: DnsServerTask, redirect: Option<Arc<EngineRedirect>>) {
         if let Some(redirect) = redirect {
             redirect.withdraw();
-            self.early().remove(&sandbox);
         }
+        self.early().remove(&sandbox);
+        self.service.replaced().remove(&DnsClient::Sandbox(sandbox));
 
         StoredSockets { store: &self.fd_store, sandbox }.release();
         server.close();
@@ -338,12 +356,23 @@ impl DnsServer {
     fn check_redirects(&self, sandbox: NamespaceId, redirect: Option<&Arc<EngineRedirect>>) -> Option<String> {
         let client = DnsClient::Sandbox(sandbox);
         let bridge_failure = self.service.bridges().get(&client).and_then(|bridges| bridges.failure());
-        let Some(redirect) = redirect else { return bridge_failure };
+        let Some(redirect) = redirect else { return bridge_failure.or_else(|| self.check_replaced(&client)) };
 
         redirect.has_api.store(self.with_docker_api.load().contains(&sandbox), Ordering::Release);
         // The sandbox's task follows its rules at once, but does not retry a failed change.
         redirect.set_closed(|| self.service.gates.confines(&client));
         redirect.failure().or(bridge_failure)
+    }
+
+    /// Why the resolver that we have replaced in a container leads around its rules, if it does.
+    fn check_replaced(&self, client: &DnsClient) -> Option<String> {
+        let is_open = self.service.replaced_resolver(client).is_some_and(|replaced| !replaced.is_port_closed);
+        let is_served = self.engine_serves_without_nat.load(Ordering::Relaxed);
+        (is_open && is_served && self.service.gates.confines(client)).then(|| {
+            "Docker's resolver can be used to bypass name-based rules, since the kernel has neither NAT nor BPF \
+             sk_lookup to close it: upgrade to Docker 24 or later"
+                .to_owned()
+        })
     }
 
     /// Points the resolv.conf files of served sandboxes to our resolver, and restores those of others. Returns the
@@ -391,7 +420,7 @@ impl DnsServer {
         unwritten
     }
 
-    /// Starts to serve a sandbox. An engine's sandbox also gets a DNAT rule, which is returned.
+    /// Starts to serve a sandbox. An engine's sandbox may also get a DNAT rule, which is returned.
     fn open_sockets(
         &self,
         runtime: &Handle,
@@ -403,8 +432,11 @@ impl DnsServer {
         };
 
         if wanted.engine {
-            let (server, redirect) = self.serve_before_engine(runtime, &namespace, identity, &wanted.sandbox)?;
-            return Ok((server, Some(redirect)));
+            // Take the sockets that `intercept` may have opened early, while the engine was setting the sandbox up. The
+            // entry `None` keeps it from opening a second set. After a failure, a later attempt may open them.
+            let early = self.early().insert(identity, None).flatten();
+            let served = self.serve_for_engine(runtime, &namespace, &wanted.sandbox, early);
+            return served.inspect_err(|_| drop(self.early().remove(&identity)));
         }
         if wanted.by_plugin {
             return Ok((self.serve_beside_bridges(runtime, namespace, identity)?, None));
@@ -416,42 +448,54 @@ impl DnsServer {
         Ok((DnsServerTask::start(runtime, serving), None))
     }
 
-    /// Starts our DNS server in a sandbox whose engine has a resolver of its own, in front of that one. Returns the
-    /// server's task, and the DNAT redirect that leads queries to it.
-    fn serve_before_engine(
+    /// Starts our DNS server in a sandbox whose engine has a resolver of its own: in front of that one, or in its place
+    /// if the kernel has no NAT. Returns the server's task, and the DNAT redirect that leads queries to it.
+    fn serve_for_engine(
         &self,
         runtime: &Handle,
         namespace: &Namespace,
-        identity: NamespaceId,
         sandbox: &Sandbox,
-    ) -> Result<(DnsServerTask, Arc<EngineRedirect>), Error> {
-        // Take the sockets that `intercept` may have opened early, while the engine was setting the sandbox up. The
-        // entry `None` keeps it from opening a second set.
-        let intercepted = self.early().insert(identity, None).flatten();
+        early: Option<EarlySockets>,
+    ) -> Result<(DnsServerTask, Option<Arc<EngineRedirect>>), Error> {
+        let identity = namespace.id();
+        let stored = StoredSockets { store: &self.fd_store, sandbox: identity };
+        let labels_read = self.await_labels(identity);
+
+        let (replacement, before_engine) = match early {
+            Some(EarlySockets::BeforeEngine(sockets)) => (None, Some(sockets)),
+            Some(EarlySockets::InPlaceOfEngine(it)) => (ReplacementSockets::find(namespace, Some(it), stored)?, None),
+            None => (ReplacementSockets::find(namespace, None, stored)?, None),
+        };
+        if let Some(replacement) = replacement {
+            return Ok((replacement.serve(runtime, &self.service, sandbox, stored, labels_read)?, None));
+        }
+
         // If rules restrict the container's names, close the port of the engine's resolver, which would bypass them.
         let closed = self.service.gates.confines(&DnsClient::Sandbox(identity));
-        let stored = StoredSockets { store: &self.fd_store, sandbox: identity };
-        let sockets = match intercepted {
-            Some(sockets) => sockets,
-            None => namespace.run(|| EngineDnsSockets::open(runtime, stored, closed)).inspect_err(|_| {
-                // The sandbox has no sockets after all, so a later attempt may open them.
-                self.early().remove(&identity);
-            })?,
-        };
+        let open = || namespace.run(|| EngineDnsSockets::open(runtime, stored, closed));
+        let sockets = before_engine.map_or_else(open, Ok)?;
         // Give copies to the holder process, so that the sockets survive a restart of the daemon.
         sockets.keep(stored);
 
         let redirect = Arc::new(sockets.redirect(sandbox.clone(), identity));
-        let mut paused = self.paused.subscribe();
         let serving = sockets.serve(self.service.clone(), redirect.clone());
         let server = DnsServerTask::start(runtime, async move {
-            // Queries wait until the container's labels are read. They may bring rules by name, which learn their
-            // addresses from DNS answers, and would miss an earlier one.
-            if paused.wait_for(|paused| !paused.contains(&identity)).await.is_ok() {
-                serving.await;
-            }
+            labels_read.await;
+            serving.await;
         });
-        Ok((server, redirect))
+        Ok((server, Some(redirect)))
+    }
+
+    /// Waits until the labels of a sandbox's container are read. They may bring rules by name, which learn their
+    /// addresses from DNS answers, and would miss an earlier one.
+    fn await_labels(&self, sandbox: NamespaceId) -> impl Future<Output = ()> + use<> {
+        let mut paused = self.paused.subscribe();
+        async move {
+            // Without a sender, the daemon is ending.
+            if paused.wait_for(|paused| !paused.contains(&sandbox)).await.is_err() {
+                std::future::pending().await
+            }
+        }
     }
 
     /// Serves a sandbox that may also be on Podman's bridges, and watches for those to come and go.
@@ -480,20 +524,26 @@ impl DnsServer {
         }))
     }
 
-    /// Whether an endpoint's rules let no other resolver answer.
-    pub(crate) fn confines(&self, endpoint: Id) -> bool {
-        self.service.gates.confines(&DnsClient::Endpoint(endpoint))
+    /// Whether an endpoint's first query must already find our sockets: its rules let no other resolver answer, or the
+    /// engine's resolver may be unable to start. Blocks for a probe of the kernel.
+    pub(crate) fn needs_first_query(&self, endpoint: Id) -> bool {
+        self.service.gates.confines(&DnsClient::Endpoint(endpoint)) || bridging::may_lack_nat()
     }
 
     /// Takes the queries of a sandbox that its engine is still setting up. They wait until [`DnsServer::serve`].
-    /// Without nftables, that call does the work, and the container's process may be faster.
+    /// With NAT but without nftables, that call does the work, and the container's process may be faster.
     pub(crate) fn intercept(&self, runtime: &Handle, namespace: &Namespace) {
+        let may_lack_nat = bridging::may_lack_nat();
         if let Entry::Vacant(vacant) = self.early().entry(namespace.id()) {
-            match namespace.run(|| EngineDnsSockets::open_early(runtime)) {
+            let opened = match may_lack_nat {
+                true => ReplacementSockets::open(namespace).map(EarlySockets::InPlaceOfEngine),
+                false => namespace.run(|| EngineDnsSockets::open_early(runtime)).map(EarlySockets::BeforeEngine),
+            };
+            match opened {
                 Ok(sockets) => drop(vacant.insert(Some(sockets))),
                 Err(e) => tracing::warn!(
-                    "a container's first DNS queries may bypass its rules, and connections to the resolved addresses \
-                     may be refused: {e}"
+                    "a container's first DNS queries may fail or bypass its rules, and connections to the resolved \
+                     addresses may be refused: {e}"
                 ),
             }
         }
@@ -502,12 +552,12 @@ impl DnsServer {
     /// Undoes [`DnsServer::intercept`], unless the sandbox is served by now. Blocks.
     pub(crate) fn release(&self, sandbox: &Sandbox, identity: NamespaceId) {
         let unserved = self.early().extract_if(identity..=identity, |_, sockets| sockets.is_some()).next();
-        if let Some((_, Some(sockets))) = unserved {
+        if let Some((_, Some(EarlySockets::BeforeEngine(sockets)))) = unserved {
             sockets.redirect(sandbox.clone(), identity).withdraw();
         }
     }
 
-    fn early(&self) -> MutexGuard<'_, BTreeMap<NamespaceId, Option<EngineDnsSockets>>> {
+    fn early(&self) -> MutexGuard<'_, BTreeMap<NamespaceId, Option<EarlySockets>>> {
         self.early.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -515,7 +565,7 @@ impl DnsServer {
 /// Opens a sandbox's sockets and closes them, to find out whether port 53 stays free. Call this in an empty network
 /// namespace.
 pub(crate) fn try_sockets() {
-    drop(sockets::DnsSockets::open_new(None));
+    drop(sockets::DnsSockets::open_new(None, OtherPorts::Open));
 }
 
 /// The DNS clients of the attached endpoints. Each endpoint is one, and so is each sandbox.
@@ -604,15 +654,19 @@ fn views_of_attached(
     views
 }
 
-/// The upstream resolvers of the sandboxes that have their own.
-fn own_resolvers(node: &node::NodeState) -> BTreeMap<DnsClient, Vec<SocketAddr>> {
+/// The upstream resolvers of the sandboxes that have their own, and of all that dockerd has described.
+fn own_resolvers(node: &node::NodeState) -> BTreeMap<DnsClient, OwnResolvers> {
     let mut by_client = BTreeMap::new();
-    for attachment in node.attachments.values() {
-        // Docker's own resolver asks those of its containers.
-        if !attachment.engine && !attachment.resolvers.is_empty() {
-            let resolvers = attachment.resolvers.iter().copied().map(forward::at).collect();
-            by_client.insert(DnsClient::Sandbox(attachment.namespace), resolvers);
+    for (id, attachment) in &node.attachments {
+        let has_container = || node.tables.get_endpoint(id).is_some_and(|endpoint| endpoint.container.is_some());
+        if attachment.resolvers.is_empty() && !(attachment.engine && has_container()) {
+            continue;
         }
+
+        // We would ask ourselves.
+        let others = attachment.resolvers.iter().copied().filter(|ip| *ip != RESOLVER_IP);
+        let own = OwnResolvers { addresses: others.map(forward::at).collect(), is_of_engine: attachment.engine };
+        by_client.insert(DnsClient::Sandbox(attachment.namespace), own);
     }
     by_client
 }

@@ -1,6 +1,7 @@
 //! Answers the DNS queries of all sandboxes from the published zones, and forwards the rest to upstream resolvers.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,7 +9,7 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 use vxmesh_controlplane::dns::forward::{DnsForwarder, PendingDnsQuery, UpstreamAttempt, UpstreamOutcome};
 use vxmesh_controlplane::dns::gate::NameRefusal;
 use vxmesh_controlplane::dns::{self, DnsTransport, DnsVerdict, DnsView, KnownNameSets};
@@ -16,9 +17,10 @@ use vxmesh_datapath::core::Now;
 
 use super::bridge::{BridgeResolvers, is_podman_query};
 use super::client::DnsClient;
-use super::engine_names::EngineNames;
+use super::engine_names::{DESCRIPTION_TIMEOUT, EngineNames};
 use super::gates::NameGates;
 use super::query_log::DnsQueryLog;
+use super::sandbox_sockets::SandboxSocketOpener;
 use super::upstream;
 
 /// Answers queries. Lives as long as the daemon.
@@ -28,8 +30,10 @@ pub(crate) struct DnsResponder {
     /// The names of all networks, which are never forwarded upstream, where somebody else may own them. They are apart
     /// from the views, because each new container in the cluster adds one.
     known_names: ArcSwap<KnownNameSets>,
-    /// The clients that have upstream resolvers of their own.
-    own_resolvers: ArcSwap<BTreeMap<DnsClient, Vec<SocketAddr>>>,
+    /// The clients that have upstream resolvers of their own, and all that dockerd has described.
+    own_resolvers: watch::Sender<BTreeMap<DnsClient, OwnResolvers>>,
+    /// Docker's containers in which its resolver gets no query. Locked only briefly.
+    replaced: Mutex<BTreeMap<DnsClient, Arc<ReplacedResolver>>>,
     pub(crate) gates: NameGates,
     pub(crate) engine_names: EngineNames,
     /// Locked only briefly.
@@ -49,12 +53,38 @@ pub(crate) struct DnsResponder {
     upstream_silent: AtomicU64,
 }
 
+/// The upstream resolvers that a container was started with.
+#[derive(Debug)]
+pub(super) struct OwnResolvers {
+    pub(super) addresses: Vec<SocketAddr>,
+    /// Whether the container is Docker's, whose resolver asks them from within the container.
+    pub(super) is_of_engine: bool,
+}
+
+/// A container in which we do the work of Docker's resolver: see `without_nat`.
+#[derive(Debug)]
+pub(super) struct ReplacedResolver {
+    pub(super) opener: SandboxSocketOpener,
+    /// Whether the container is kept from the port at which that resolver listens.
+    pub(super) is_port_closed: bool,
+}
+
+/// Where a client's queries for outside names go.
+#[derive(Default)]
+struct UpstreamChoice {
+    /// The host's resolvers if empty.
+    resolvers: Vec<SocketAddr>,
+    /// The container from which they are asked.
+    within: Option<Arc<ReplacedResolver>>,
+}
+
 impl Default for DnsResponder {
     fn default() -> DnsResponder {
         DnsResponder {
             views: ArcSwap::default(),
             known_names: ArcSwap::default(),
-            own_resolvers: ArcSwap::default(),
+            own_resolvers: watch::Sender::default(),
+            replaced: Mutex::default(),
             gates: NameGates::default(),
             engine_names: EngineNames::default(),
             forwarder: Mutex::default(),
@@ -97,8 +127,43 @@ impl DnsResponder {
         self.forwarder().set_upstreams(upstreams);
     }
 
-    pub(super) fn set_own_resolvers(&self, resolvers: BTreeMap<DnsClient, Vec<SocketAddr>>) {
-        self.own_resolvers.store(resolvers.into());
+    pub(super) fn set_own_resolvers(&self, resolvers: BTreeMap<DnsClient, OwnResolvers>) {
+        self.own_resolvers.send_replace(resolvers);
+    }
+
+    /// Waits until it is known whether a Docker container has resolvers of its own, but not for a silent dockerd.
+    pub(super) async fn await_own_resolvers(&self, client: &DnsClient) {
+        let mut receiver = self.own_resolvers.subscribe();
+        _ = timeout(DESCRIPTION_TIMEOUT, receiver.wait_for(|all| all.contains_key(client))).await;
+    }
+
+    fn choose_upstream(&self, client: &DnsClient) -> UpstreamChoice {
+        let all = self.own_resolvers.borrow();
+        let Some(own) = all.get(client).filter(|own| !own.addresses.is_empty()) else {
+            return UpstreamChoice::default();
+        };
+        if !own.is_of_engine {
+            return UpstreamChoice { resolvers: own.addresses.clone(), within: None };
+        }
+
+        // Rules believe no resolver that a container of Docker has chosen.
+        match self.replaced_resolver(client).filter(|_| !self.gates.confines(client)) {
+            Some(replaced) => UpstreamChoice { resolvers: own.addresses.clone(), within: Some(replaced) },
+            None => UpstreamChoice::default(),
+        }
+    }
+
+    pub(super) fn replaced(&self) -> MutexGuard<'_, BTreeMap<DnsClient, Arc<ReplacedResolver>>> {
+        self.replaced.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn replaced_resolver(&self, client: &DnsClient) -> Option<Arc<ReplacedResolver>> {
+        self.replaced().get(client).cloned()
+    }
+
+    /// Whether a container's engine answers none of its queries, because of its rules or the kernel.
+    fn is_engine_out_of_path(&self, client: &DnsClient) -> bool {
+        self.gates.confines(client) || self.replaced().contains_key(client)
     }
 
     /// Leaves new queries in their sockets for the next daemon, and returns when all that were read have their answers.
@@ -168,12 +233,12 @@ impl DnsResponder {
         dns::answer(view, transport, message, seed)
     }
 
-    /// The addresses for a container's link. Where rules have blocked Docker's resolver, also those for a name on one
+    /// The addresses for a container's link. Where Docker's resolver is out of the path, also those for a name on one
     /// of Docker's own networks.
     fn engine_addresses(&self, client: &DnsClient, message: &[u8]) -> Option<Vec<IpAddr>> {
         let DnsClient::Sandbox(sandbox) = client else { return None };
         let linked = self.engine_names.resolve_link(*sandbox, message);
-        if linked.is_none() && self.gates.confines(client) {
+        if linked.is_none() && self.is_engine_out_of_path(client) {
             return self.engine_names.resolve_on_bridge(*sandbox, message);
         }
         linked
@@ -206,7 +271,7 @@ impl DnsResponder {
     fn adapt(&self, client: &DnsClient, view: DnsView) -> DnsView {
         match self.bridges_of(client) {
             Some(_) => view.beside_bridge(),
-            None if self.gates.confines(client) => view.without_engine(),
+            None if self.is_engine_out_of_path(client) => view.without_engine(),
             None => view,
         }
     }
@@ -271,8 +336,10 @@ impl DnsResponder {
             self.unanswered.fetch_add(1, Ordering::Relaxed);
         }
 
-        let own = self.own_resolvers.load().get(&client).cloned().unwrap_or_default();
-        begun.map(|query| PendingUpstreamQuery { service: self, query: query.with_resolvers(own), for_bridges })
+        let UpstreamChoice { resolvers, within } = self.choose_upstream(&client);
+        let asks_hosts_resolvers = resolvers.is_empty();
+        let query = begun?.with_resolvers(resolvers);
+        Ok(PendingUpstreamQuery { service: self, query, for_bridges, within, asks_hosts_resolvers })
     }
 
     fn forwarder(&self) -> MutexGuard<'_, DnsForwarder<DnsClient>> {
@@ -300,6 +367,9 @@ pub(crate) struct PendingUpstreamQuery<'a> {
     query: PendingDnsQuery<DnsClient>,
     /// The client and its message, if it may be on a bridge.
     for_bridges: Option<(DnsClient, Vec<u8>)>,
+    /// The container from which its own resolvers are asked.
+    within: Option<Arc<ReplacedResolver>>,
+    asks_hosts_resolvers: bool,
 }
 
 impl PendingUpstreamQuery<'_> {
@@ -369,11 +439,9 @@ impl PendingUpstreamQuery<'_> {
     /// silent resolver to the forwarder, which chooses the next one.
     async fn ask_one_resolver(&mut self, transport: DnsTransport, attempt: &UpstreamAttempt) -> ResolverReply {
         let service = self.service;
-        // The forwarder counts time from the service's start. Its `heard` checks each reply against the query.
+        // The forwarder counts time from the service's start.
         let deadline = service.started + attempt.deadline;
-        let exchange =
-            upstream::exchange(transport, attempt, |answer| service.forwarder().heard(&mut self.query, answer));
-        match timeout_at(deadline.into(), exchange).await {
+        match timeout_at(deadline.into(), self.exchange(transport, attempt)).await {
             Ok(Ok(UpstreamOutcome::Answer(answer))) => {
                 service.upstream_replies.fetch_add(1, Ordering::Relaxed);
                 ResolverReply::Answer(answer)
@@ -392,14 +460,18 @@ impl PendingUpstreamQuery<'_> {
     /// Repeats an attempt whose answer was truncated, within its deadline. A failure does not count against the
     /// resolver, which has answered over UDP.
     async fn retry_over_tcp(&mut self, attempt: &UpstreamAttempt) -> Option<Vec<u8>> {
-        let service = self.service;
-        let deadline = service.started + attempt.deadline;
-        let exchange =
-            upstream::exchange(DnsTransport::Tcp, attempt, |answer| service.forwarder().heard(&mut self.query, answer));
-        match timeout_at(deadline.into(), exchange).await {
+        let deadline = self.service.started + attempt.deadline;
+        match timeout_at(deadline.into(), self.exchange(DnsTransport::Tcp, attempt)).await {
             Ok(Ok(UpstreamOutcome::Answer(answer))) => Some(answer),
             _ => None,
         }
+    }
+
+    /// Sends the query once. The forwarder checks each reply against it.
+    async fn exchange(&mut self, transport: DnsTransport, attempt: &UpstreamAttempt) -> io::Result<UpstreamOutcome> {
+        let sandbox = self.within.as_ref().map(|replaced| &replaced.opener);
+        let judge = |answer| self.service.forwarder().heard(&mut self.query, answer);
+        upstream::exchange(transport, attempt, sandbox, judge).await
     }
 
     /// Counts the query as unanswered, and returns the client's response. `is_silent` if no resolver has replied.
@@ -410,7 +482,7 @@ impl PendingUpstreamQuery<'_> {
         // A name without a dot is one of the cluster that does not exist, whatever the resolvers do.
         let is_lost = is_silent && !self.query.is_single_label();
         // `status` would blame the host's resolvers.
-        let is_lost = is_lost && !service.own_resolvers.load().contains_key(self.query.client());
+        let is_lost = is_lost && self.asks_hosts_resolvers;
         service.upstream_silent.fetch_add(u64::from(is_lost), Ordering::Relaxed);
 
         self.query.give_up()

@@ -17,7 +17,7 @@ use vxmesh_datapath::wire::mac::Mac;
 use vxmesh_datapath::workers::bpf::opcode::*;
 use vxmesh_datapath::workers::bpf::{self, BpfInsn, BpfMapAttr, BpfProgType, op};
 
-use super::address::{RESOLVER_IP, RESOLVER_PORT};
+use super::address::{DOCKER_API_PORT, RESOLVER_IP, RESOLVER_PORT};
 use crate::host::helper::{self, NamespaceRequest};
 
 /// BPF_PROG_TYPE_SK_LOOKUP, and the attach type BPF_SK_LOOKUP.
@@ -37,6 +37,8 @@ const LOCAL_PORT_OFFSET: i16 = 60;
 const PSEUDO_MAP_FD: u8 = 1;
 /// The verdict that lets the lookup go on, with the assigned socket if there is one.
 const SK_PASS: i32 = 1;
+/// The verdict that there is no socket.
+const SK_DROP: i32 = 0;
 
 /// The redirection in one namespace, until all copies of `link` are closed.
 #[derive(Debug)]
@@ -50,8 +52,8 @@ impl SkLookupRedirect {
     ///
     /// # Errors
     /// The kernel's error, if it has no such programs or refuses them to this process.
-    pub(super) fn to(udp: &impl AsFd, tcp: &impl AsFd) -> io::Result<SkLookupRedirect> {
-        SkLookupRedirect::resume(steer(udp, tcp)?)
+    pub(super) fn to(udp: &impl AsFd, tcp: &impl AsFd, closes_others: bool) -> io::Result<SkLookupRedirect> {
+        SkLookupRedirect::resume(steer(udp, tcp, closes_others)?)
     }
 
     /// Adopts a link that steers queries already. Call this on a thread in the sandbox's namespace.
@@ -74,16 +76,17 @@ impl SkLookupRedirect {
     }
 }
 
-/// Attaches the program to the calling thread's namespace, until the returned link is closed.
-pub(crate) fn steer(udp: &impl AsFd, tcp: &impl AsFd) -> io::Result<OwnedFd> {
+/// Attaches the program to the calling thread's namespace, until the returned link is closed. If it `closes_others`,
+/// the resolver's address has no further port but that of Docker's API.
+pub(crate) fn steer(udp: &impl AsFd, tcp: &impl AsFd, closes_others: bool) -> io::Result<OwnedFd> {
     if let Some(helper) = helper::client() {
-        let reply = helper.in_namespace(NamespaceRequest::SteerDns, &[udp.as_fd(), tcp.as_fd()])?;
+        let reply = helper.in_namespace(NamespaceRequest::SteerDns { closes_others }, &[udp.as_fd(), tcp.as_fd()])?;
         return reply.into_fds().map(|[link]| link);
     }
     let sockets = make_map()?;
     bpf::put_socket(&sockets, protocol::UDP.into(), udp.as_fd())?;
     bpf::put_socket(&sockets, protocol::TCP.into(), tcp.as_fd())?;
-    let program = bpf::load(SK_LOOKUP, &program(sockets.as_raw_fd()))?;
+    let program = bpf::load(SK_LOOKUP, &program(sockets.as_raw_fd(), closes_others))?;
     bpf::attach(SK_LOOKUP, &program, File::open("/proc/thread-self/ns/net")?.as_fd())
 }
 
@@ -98,20 +101,28 @@ fn make_map() -> io::Result<OwnedFd> {
 /// DNS sockets on other ports. `map` has those sockets, keyed by IP protocol.
 ///
 /// The program gets a `struct bpf_sk_lookup` in r1. The arguments of `op` are the opcode, the destination and source
-/// registers, the offset, and the immediate value. Each jump leads to the end.
-fn program(map: RawFd) -> [BpfInsn; 22] {
+/// registers, the offset, and the immediate value. A jump's offset counts the instructions that it skips.
+fn program(map: RawFd, closes_others: bool) -> [BpfInsn; 27] {
     let address = i32::from_ne_bytes(RESOLVER_IP.octets());
+    let verdict_for_others = if closes_others { SK_DROP } else { SK_PASS };
 
     [
         // Save the context in r6, since calls overwrite r1.
         op(MOV_REG, 6, 1, 0, 0),
-        // Leave packets to other addresses and ports alone.
+        // Leave packets to other addresses alone.
         op(LOAD_U32, 2, 1, LOCAL_IP4_OFFSET, 0),
-        op(JUMP_IF_NE, 2, 0, 17, address),
-        op(LOAD_U32, 2, 1, LOCAL_PORT_OFFSET, 0),
-        op(JUMP_IF_NE, 2, 0, 15, RESOLVER_PORT.into()),
-        // Put the protocol on the stack, at r10 - 4, as the key.
+        op(JUMP_IF_NE, 2, 0, 22, address),
+        // r2 = the protocol, r3 = the port. Only a query goes on to the map.
         op(LOAD_U32, 2, 1, PROTOCOL_OFFSET, 0),
+        op(LOAD_U32, 3, 1, LOCAL_PORT_OFFSET, 0),
+        op(JUMP_IF_EQ, 3, 0, 5, RESOLVER_PORT.into()),
+        // Leave Docker's API alone, and end with the verdict for all other ports.
+        op(MOV_IMM, 0, 0, 0, verdict_for_others),
+        op(JUMP_IF_NE, 2, 0, 2, protocol::TCP.into()),
+        op(JUMP_IF_NE, 3, 0, 1, DOCKER_API_PORT.into()),
+        op(MOV_IMM, 0, 0, 0, SK_PASS),
+        op(EXIT, 0, 0, 0, 0),
+        // Put the protocol on the stack, at r10 - 4, as the key.
         op(STORE_U32, 10, 2, -4, 0),
         // r0 = map_lookup_elem(map, &key). A 64-bit load takes two instructions.
         op(LOAD_IMM64, 1, PSEUDO_MAP_FD, 0, map),

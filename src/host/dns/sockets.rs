@@ -2,12 +2,14 @@
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, yield_now};
@@ -16,7 +18,7 @@ use vxmesh_controlplane::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN, MAX_
 use vxmesh_datapath::sys::fd_passing::SharedFd;
 use vxmesh_datapath::workers::fallback::KernelFeature;
 
-use super::address::{RESOLVER_IP, RESOLVER_PORT};
+use super::address::{OtherPorts, RESOLVER_IP, RESOLVER_PORT};
 use super::client::DnsClient;
 use super::framing::{read_message, write_message};
 use super::service::{DnsResponder, PendingUpstreamQuery};
@@ -39,6 +41,8 @@ pub(crate) const DNS_SOCKET_BACKOFF: Duration = Duration::from_millis(100);
 /// How long [`DnsServerTask::close`] waits for the task. The task ends at once, unless the caller blocks the runtime's
 /// own thread.
 const DNS_TASK_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The kernel completes a connection over the loopback interface at once.
+const SELF_TEST_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(crate) struct DnsSockets {
@@ -52,27 +56,33 @@ impl DnsSockets {
     /// Takes the previous daemon's sockets, or else opens new ones, and keeps them for the next daemon. Call this on a
     /// thread in the sandbox's namespace.
     pub(super) fn open(runtime: &Handle, stored: StoredSockets<'_>) -> Result<RegisteredDnsSockets, Error> {
-        let inherited = stored.claim_pair(DnsFd::Udp, DnsFd::Tcp);
-        let inherited = inherited.map(|(udp, tcp)| DnsSockets { udp, tcp, redirect: None });
-        let sockets = match (inherited, stored.claim(DnsFd::SkLookupLink)) {
-            (Some(sockets), Some(link)) => {
-                let redirect = SkLookupRedirect::resume(link).map_err(failed("cannot open a raw socket for DNS"))?;
-                DnsSockets { redirect: Some(redirect), ..sockets }
-            }
-            (inherited, _) => DnsSockets::open_new(inherited.filter(DnsSockets::has_resolver_port))?,
-        };
+        let inherited = DnsSockets::inherit(stored, OtherPorts::Open)?;
+        let sockets = inherited.map_or_else(|| DnsSockets::open_new(None, OtherPorts::Open), Ok)?;
 
         let sockets = sockets.register(runtime)?;
         sockets.keep(stored);
         Ok(sockets)
     }
 
-    /// Opens sockets that leave port 53 free. Without BPF, it takes `at_resolver_port`, or else binds that port. Call
-    /// this on a thread in the sandbox's namespace.
-    pub(super) fn open_new(at_resolver_port: Option<DnsSockets>) -> Result<DnsSockets, Error> {
+    /// Takes the previous daemon's sockets, if it has left any. Call this on a thread in the sandbox's namespace.
+    pub(super) fn inherit(stored: StoredSockets<'_>, others: OtherPorts) -> Result<Option<DnsSockets>, Error> {
+        let (pair, link) = (stored.claim_pair(DnsFd::Udp, DnsFd::Tcp), stored.claim(DnsFd::SkLookupLink));
+        let Some((udp, tcp)) = pair else { return Ok(None) };
+        let sockets = DnsSockets { udp, tcp, redirect: None };
+
+        let Some(link) = link else {
+            return DnsSockets::open_new(Some(sockets).filter(DnsSockets::has_resolver_port), others).map(Some);
+        };
+        let redirect = SkLookupRedirect::resume(link).map_err(failed("cannot open a raw socket for DNS"))?;
+        Ok(Some(DnsSockets { redirect: Some(redirect), ..sockets }))
+    }
+
+    /// Opens sockets that leave port 53 free. Without BPF, it takes `at_resolver_port`, or else binds that port, and
+    /// the `others` stay open. Call this on a thread in the sandbox's namespace.
+    pub(super) fn open_new(at_resolver_port: Option<DnsSockets>, others: OtherPorts) -> Result<DnsSockets, Error> {
         Netlink::open()?.set_up("lo")?;
         let redirected = DnsSockets::bind(0).and_then(|sockets| {
-            let redirect = SkLookupRedirect::to(&sockets.udp, &sockets.tcp)?;
+            let redirect = SkLookupRedirect::to(&sockets.udp, &sockets.tcp, others != OtherPorts::Open)?;
             Ok(DnsSockets { redirect: Some(redirect), ..sockets })
         });
         redirected.or_else(|why| {
@@ -82,6 +92,26 @@ impl DnsSockets {
                 "cannot serve DNS on {RESOLVER_IP}:{RESOLVER_PORT}; stop any other program that is listening there"
             )))
         })
+    }
+
+    pub(super) fn is_redirected(&self) -> bool {
+        self.redirect.is_some()
+    }
+
+    /// Whether a connection to the resolver's address arrives at these sockets, and no NAT rule leads it elsewhere.
+    /// Call this on a thread in the sandbox's namespace, before they are served.
+    pub(super) fn get_queries(&self) -> Result<bool, Error> {
+        let _connection =
+            match std::net::TcpStream::connect_timeout(&(RESOLVER_IP, RESOLVER_PORT).into(), SELF_TEST_TIMEOUT) {
+                Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => return Ok(false),
+                // A full backlog also shows that clients arrive.
+                Err(e) if e.kind() == io::ErrorKind::TimedOut => None,
+                connected => Some(connected.map_err(failed("cannot connect to the container's DNS"))?),
+            };
+
+        let timeout = PollTimeout::try_from(SELF_TEST_TIMEOUT).unwrap_or(PollTimeout::MAX);
+        let ready = poll(&mut [PollFd::new(self.tcp.as_fd(), PollFlags::POLLIN)], timeout);
+        Ok(ready.map_err(io::Error::from).map_err(failed("cannot wait for the DNS listener"))? > 0)
     }
 
     fn has_resolver_port(&self) -> bool {
@@ -100,7 +130,7 @@ impl DnsSockets {
         Ok((sockets, ports))
     }
 
-    fn register(self, runtime: &Handle) -> Result<RegisteredDnsSockets, Error> {
+    pub(super) fn register(self, runtime: &Handle) -> Result<RegisteredDnsSockets, Error> {
         let _inside = runtime.enter();
         let udp = UdpSocket::from_std(self.udp).map_err(failed("cannot register the DNS socket with epoll"))?;
         let tcp = TcpListener::from_std(self.tcp).map_err(failed("cannot register the DNS listener with epoll"))?;
@@ -128,7 +158,7 @@ pub(super) struct RegisteredDnsSockets {
 }
 
 impl RegisteredDnsSockets {
-    fn keep(&self, stored: StoredSockets<'_>) {
+    pub(super) fn keep(&self, stored: StoredSockets<'_>) {
         let mut descriptors: Vec<(DnsFd, SharedFd)> =
             vec![(DnsFd::Udp, self.udp.socket.clone()), (DnsFd::Tcp, self.tcp.clone())];
         if let Some(redirect) = &self.udp.redirect {

@@ -19,6 +19,11 @@ impl StoredSockets<'_> {
         self.store.claim(FdKey::dns(self.sandbox, descriptor))
     }
 
+    /// Whether the previous daemon has left sockets that get the queries without a firewall rule.
+    pub(super) fn has_resolver_sockets(self) -> bool {
+        self.store.has_inherited(FdKey::dns(self.sandbox, DnsFd::Udp))
+    }
+
     /// Takes both sockets of the previous daemon, or neither.
     pub(super) fn claim_pair(self, udp: DnsFd, tcp: DnsFd) -> Option<(UdpSocket, TcpListener)> {
         let (udp, tcp) = self.claim(udp).zip(self.claim(tcp))?;

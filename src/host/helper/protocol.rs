@@ -127,7 +127,9 @@ pub(crate) enum NamespaceRequest {
     OpenPlainTap(String),
     ThreadedNapi(String),
     /// Also comes with a UDP socket and a TCP socket.
-    SteerDns,
+    SteerDns {
+        closes_others: bool,
+    },
     Iptables(IptablesCall),
     /// Makes INPUT apply the rules of DOCKER-USER to these ports, and to no others. The helper reads the rules itself.
     CopyDockerUser {
@@ -243,7 +245,7 @@ impl HelperRequest {
             HelperRequest::ProcessNamespaces
             | HelperRequest::InNamespace(
                 NamespaceRequest::OpenTun
-                | NamespaceRequest::SteerDns
+                | NamespaceRequest::SteerDns { .. }
                 | NamespaceRequest::Iptables(_)
                 | NamespaceRequest::CopyDockerUser { .. }
                 | NamespaceRequest::InstallFilter(_),

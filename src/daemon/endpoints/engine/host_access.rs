@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::policy::is_public;
@@ -52,6 +53,11 @@ impl Control {
     /// Records, for `status`, whether dockerd runs Swarm's routing mesh without ip_vs.
     pub(crate) fn set_docker_balances_with_nftables(&self, with_nftables: bool) {
         self.lock().docker_balances_with_nftables = with_nftables;
+    }
+
+    /// Records, for `status`, whether dockerd serves its resolver's port although the kernel has no NAT.
+    pub(crate) fn set_docker_resolves_without_nat(&self, does: bool) {
+        self.dns.engine_serves_without_nat.store(does, Ordering::Relaxed);
     }
 
     /// Whether IPv6 clients from the internet can reach this host. Blocks.

@@ -98,6 +98,7 @@ impl DockerDriver {
     async fn swarm_report(&self) -> Result<SwarmReport, DockerApiError> {
         let info = self.swarm().await?;
         self.control.set_docker_balances_with_nftables(info.balances_with_nftables);
+        self.control.set_docker_resolves_without_nat(self.api.is_before_docker_24());
 
         let reported_id = info.cluster.as_ref().map(|swarm| swarm.id.clone()).filter(|id| !id.is_empty());
         let is_manager = info.control_available;

@@ -22,7 +22,7 @@ use vxmesh_controlplane::node::{NamespaceId, NodeState};
 use vxmesh_controlplane::tables::Id;
 
 /// How long a query waits for a dockerd that is silent. musl asks again after 2.5 s.
-const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running container, as dockerd describes it.
 #[derive(Clone, Debug)]
@@ -221,6 +221,11 @@ impl EngineNames {
             is_on_bridge || described.link_aliases.contains(&name) || (is_being_listed && !name.contains('.'))
         };
         self.wait_while(|described| may_be_engines(described) && self.is_undescribed(described, sandbox)).await;
+    }
+
+    /// Waits until dockerd has described the container of a sandbox, but not for a dockerd that is silent.
+    pub(super) async fn await_description(&self, sandbox: NamespaceId) {
+        self.wait_while(|described| self.is_undescribed(described, sandbox)).await;
     }
 
     /// Waits while `is_undecided` holds. Gives up after [`DESCRIPTION_TIMEOUT`] or, while the first list of containers

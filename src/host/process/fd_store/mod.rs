@@ -136,6 +136,11 @@ impl FdStore {
         }
     }
 
+    /// Whether [`FdStore::claim`] would return a descriptor.
+    pub(crate) fn has_inherited(&self, key: FdKey) -> bool {
+        locked(&self.inherited).contains_key(&key)
+    }
+
     /// Takes a descriptor that the previous daemon has left open.
     pub(crate) fn claim(&self, key: FdKey) -> Option<OwnedFd> {
         locked(&self.inherited).remove(&key)
