@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
+use crate::host::inspect::bridging;
 use crate::host::inspect::kernel::{KernelFinding, KernelPart};
 
 /// Software that provides container networking.
@@ -50,7 +51,7 @@ const fn feature(
 
 const SWARM_PUBLISH_FEATURE: &str = "docker service: --publish";
 const SWARM_DRIVER_WORKAROUND: Option<&str> = Some("-d vxmesh:swarm");
-const ATTACH_WORKAROUND: Option<&str> = Some("vxmesh attach --pid");
+const CONTEXT_WORKAROUND: Option<&str> = Some("docker context vxmesh");
 
 /// vxmesh must be the first entry: [`failures`] relies on that.
 const ENGINE_FEATURES: &[EngineFeature] = &[
@@ -75,13 +76,13 @@ const ENGINE_FEATURES: &[EngineFeature] = &[
         SWARM_DRIVER_WORKAROUND,
     ),
     // Docker's `ingress` network needs the vxlan module; the Docker context `vxmesh` replaces that network.
-    feature(Engine::Docker, SWARM_PUBLISH_FEATURE, &[KernelPart::Vxlan], Some("docker context vxmesh")),
+    feature(Engine::Docker, SWARM_PUBLISH_FEATURE, &[KernelPart::Vxlan], CONTEXT_WORKAROUND),
     feature(Engine::Docker, SWARM_PUBLISH_FEATURE, &[KernelPart::IpVs], SWARM_DRIVER_WORKAROUND),
     feature(
         Engine::Podman,
         "podman run: Podman's bridge",
         &[KernelPart::Namespaces, KernelPart::Veth, KernelPart::Bridge, KernelPart::Nat],
-        ATTACH_WORKAROUND,
+        Some("vxmesh install podman"),
     ),
     feature(Engine::Podman, "podman run, not as root", &[KernelPart::Namespaces, KernelPart::Tun], None),
     feature(
@@ -132,6 +133,29 @@ pub fn failures(engines: &[Engine], findings: &[KernelFinding]) -> Vec<BrokenEng
     failures
 }
 
+/// The settings that an engine needs on this kernel, in a sentence. `None` if it runs as it is.
+pub(crate) fn needed_settings(engine: Engine, findings: &[KernelFinding]) -> Option<String> {
+    let missing: Vec<KernelPart> = bridging::missing_in(findings).collect();
+    let lacks_nat = missing.contains(&KernelPart::Nat);
+    let settings = match engine {
+        Engine::Docker if lacks_nat => {
+            "start dockerd with `--iptables=false --ip6tables=false --bridge=none`, and use the context that `vxmesh \
+             install docker` creates"
+        }
+        Engine::Docker if !missing.is_empty() => {
+            "start dockerd with `--bridge=none`, and use the context that `vxmesh install docker` creates"
+        }
+        Engine::Podman if lacks_nat => {
+            "give Podman `firewall_driver = \"none\"` under [network] in containers.conf, and use the networks of \
+             `vxmesh install podman`"
+        }
+        _ => return None,
+    };
+
+    let names: Vec<&str> = missing.iter().map(|part| part.name()).collect();
+    Some(format!("this kernel lacks {}: {settings}", names.join(", ")))
+}
+
 impl EngineFeature {
     /// The first part that the feature needs, and that was found not to work.
     fn missing_part(&self, findings: &[KernelFinding]) -> Option<KernelPart> {
@@ -160,6 +184,19 @@ mod tests {
         let found = failures(&engines, &without(&[KernelPart::Vxlan, KernelPart::IpVs]));
         assert_eq!(found.len(), 4);
         assert!(found.iter().all(|f| f.lacks == KernelPart::Vxlan && !f.silent));
+    }
+
+    #[test]
+    fn an_engine_is_told_only_the_settings_that_its_kernel_asks_for() {
+        let of = |engine, missing: &[KernelPart]| needed_settings(engine, &without(missing));
+        assert_eq!(of(Engine::Docker, &[KernelPart::Vxlan, KernelPart::IpVs]), None);
+        assert_eq!(of(Engine::Podman, &[KernelPart::Bridge]), None);
+
+        let without_bridge = of(Engine::Docker, &[KernelPart::Bridge]).unwrap();
+        assert!(without_bridge.contains("`--bridge=none`") && !without_bridge.contains("iptables"), "{without_bridge}");
+        let bare = [KernelPart::Veth, KernelPart::Bridge, KernelPart::Nat];
+        assert!(of(Engine::Docker, &bare).unwrap().contains("veth, bridge, nat: start dockerd with `--iptables=false"));
+        assert!(of(Engine::Podman, &bare).unwrap().contains("firewall_driver = \"none\""));
     }
 
     #[test]

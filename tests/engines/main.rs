@@ -24,6 +24,7 @@
 //! | [`docker_user`] | the host's rules in DOCKER-USER, for containers off Docker's bridge |
 //! | [`files`] | files that vxmesh has not made stay |
 //! | [`firewalls`] | names beside Docker's resolver, with iptables and with nftables |
+//! | [`without_netfilter`] | names in place of Docker's resolver, on a kernel without NAT |
 //! | [`podman`] | Podman 4, by the CNI plug-in |
 //! | [`policy`] | rules, rates and labels that are given through Docker and Podman |
 //! | [`rules_hold`] | the table of where a rule comes from, which bridges its container has, and what follows |
@@ -79,5 +80,6 @@ mod seeds;
 mod swarm;
 mod user;
 mod way_in_and_out;
+mod without_netfilter;
 
 support::ignore_without_root!();

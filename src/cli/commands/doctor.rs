@@ -33,8 +33,8 @@ const DOCTOR_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Check whether vxmesh can run here: kernel features, ports and configuration
 ///
 /// Probes the kernel features that container networks use. Reports what would fail in vxmesh, Docker, Podman or
-/// Kubernetes, and where vxmesh uses a slower fallback. Also shows which processes use the daemon's ports, and
-/// validates the configuration file (but not the daemon's command-line options).
+/// Kubernetes, which settings they need on this kernel, and where vxmesh uses a slower fallback. Also shows which
+/// processes use the daemon's ports, and validates the configuration file (but not the daemon's command-line options).
 ///
 /// No daemon is required. Without root, most checks are inconclusive, and the result applies to rootless Podman. The
 /// checks change nothing, except that the kernel may load modules and Podman may initialize its storage.
@@ -66,6 +66,8 @@ struct DoctorReport {
     kernel: Vec<KernelFinding>,
     engines: Vec<Engine>,
     failures: Vec<BrokenEngineFeature>,
+    /// The settings that the engines need on this kernel, a sentence for each engine.
+    engine_settings: Vec<String>,
     fallbacks: Vec<FallbackFinding>,
     ports: Vec<PortFinding>,
     /// Firewall rules that do not apply to vxmesh's ports, a sentence each.
@@ -99,12 +101,13 @@ impl DoctorReport {
         let has_docker = engines.contains(&Engine::Docker);
         let rootless_findings = examine_rootless(client, &mut kernel);
         let broken_engine_features = features::failures(&engines, &kernel);
+        let engine_settings = engines.iter().filter_map(|it| features::needed_settings(*it, &kernel)).collect();
 
         // A daemon that root runs beside Docker has other default ports, since Swarm takes the usual ones.
         let has_docker_defaults = has_docker && rootless_findings.is_none();
         let daemon = examine_daemon(client, config, has_docker_defaults);
 
-        let mut all_obstacles = daemon.config_obstacles;
+        let mut all_obstacles = daemon.obstacles;
         all_obstacles.extend(obstacles(&kernel, &daemon.port_conflicts));
         if let Some(found) = &rootless_findings {
             all_obstacles.extend_from_slice(&found.obstacles);
@@ -118,6 +121,7 @@ impl DoctorReport {
             kernel,
             engines,
             failures: broken_engine_features,
+            engine_settings,
             fallbacks: daemon.fallbacks,
             ports: daemon.ports,
             firewall: bypassed_firewall_rules,
@@ -137,7 +141,8 @@ fn examine_rootless(client: &Client, kernel: &mut [KernelFinding]) -> Option<roo
 
 /// What `doctor` has found out about the running daemon, or about its next start.
 struct DaemonFindings {
-    config_obstacles: Vec<String>,
+    /// What is wrong with its configuration, and that its containers have no DNS.
+    obstacles: Vec<String>,
     /// The slower ways that vxmesh takes where the kernel lacks an offload or another feature.
     fallbacks: Vec<FallbackFinding>,
     ports: Vec<PortFinding>,
@@ -148,27 +153,28 @@ struct DaemonFindings {
 /// Checks the daemon's configuration file, offloads and ports. `config` is the value of `--config`.
 fn examine_daemon(client: &Client, config: Option<PathBuf>, has_docker_defaults: bool) -> DaemonFindings {
     // Check the configuration file even if a daemon runs: it may have been edited, and would fail the next start.
-    let (daemon, config_of_daemon) = ask_running_daemon(client);
-    let (options, config_obstacles) = match options_of_next_start(client, config, config_of_daemon) {
+    let running: Option<api::StatusWithCodes> = client.get_soon(&path(&["status"]), DOCTOR_STATUS_TIMEOUT);
+    let config_of_daemon = running.as_ref().and_then(|it| it.details.config_file.as_ref()).map(PathBuf::from);
+    let (options, mut obstacles) = match options_of_next_start(client, config, config_of_daemon) {
         Ok(options) => (options, Vec::new()),
         Err(error) => (None, vec![format!("the daemon cannot start: {error}")]),
     };
+    obstacles.extend(running.as_ref().and_then(missing_dns));
+
+    let daemon = running.map(|running| running.details.status);
     let fallbacks = fallbacks::examine(daemon.as_ref().map_or(&[], |daemon| &daemon.offload));
 
     let mut ports = examine_ports(daemon.as_ref(), options, has_docker_defaults);
     // If this user may not connect to the daemon's socket, a taken port may well be the daemon's own.
     let is_socket_forbidden = daemon.is_none() && is_forbidden(UnixStream::connect(client.socket()));
     let port_conflicts = certain_conflicts(&mut ports, daemon.is_some(), is_socket_forbidden);
-    DaemonFindings { config_obstacles, fallbacks, ports, port_conflicts }
+    DaemonFindings { obstacles, fallbacks, ports, port_conflicts }
 }
 
-/// Returns the status of the daemon, if one answers, and its configuration file, if it names one.
-fn ask_running_daemon(client: &Client) -> (Option<api::Status>, Option<PathBuf>) {
-    let details: Option<api::StatusDetails> = client.get_soon(&path(&["status"]), DOCTOR_STATUS_TIMEOUT);
-    match details {
-        Some(details) => (Some(details.status), details.config_file.map(PathBuf::from)),
-        None => (None, None),
-    }
+/// The first problem by which the running daemon says that a container resolves no names.
+fn missing_dns(status: &api::StatusWithCodes) -> Option<String> {
+    let problem = status.problems.iter().find(|problem| problem.has_code("dns_missing"))?;
+    Some(problem.problem.what.clone())
 }
 
 /// Reads the file that the user has `named` with `--config`, else that of the running daemon, else the default one.
@@ -274,6 +280,7 @@ fn works(report: &DoctorReport) -> Option<bool> {
 
 fn page(report: &DoctorReport) -> String {
     let mut parts = vec![kernel(&report.kernel), failures(&report.failures)];
+    parts.extend(report.engine_settings.iter().map(|settings| format!("{settings}\n")));
     parts.extend(fallbacks(&report.fallbacks));
     parts.push(ports(&report.ports));
     parts.extend(report.firewall.iter().map(|note| format!("{}\n", output::escape_control(note))));
@@ -391,6 +398,7 @@ mod tests {
             kernel,
             engines,
             failures,
+            engine_settings: Vec::new(),
             fallbacks,
             ports,
             firewall,

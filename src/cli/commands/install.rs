@@ -14,6 +14,7 @@ use crate::engine::podman;
 use crate::engine::steps::InstallSteps;
 use crate::engine::wireshark;
 use crate::host::config::user_dirs::is_users_socket;
+use crate::host::inspect::bridging;
 
 /// Set up vxmesh for a container engine or Wireshark
 #[derive(Debug, Subcommand)]
@@ -123,7 +124,8 @@ Examples:
 pub(in crate::cli) struct InstallDockerArgs {
     #[command(flatten)]
     how: EngineArgs,
-    /// Create a Docker context named vxmesh, in which vxmesh handles `-d overlay` networks and all published ports
+    /// Create a Docker context named vxmesh, in which vxmesh handles `-d overlay` networks and all published ports; the
+    /// default on a kernel without bridge, veth or NAT
     #[arg(long)]
     overlay: bool,
     /// Join the cluster through this member [default port: the local daemon's]
@@ -229,7 +231,9 @@ impl InstallDockerArgs {
         }
         let is_for_swarm = self.overlay || install::is_in_swarm(&host(client));
         let advice = if is_for_swarm { advice_for_swarm(self.overlay) } else { ADVICE_FOR_COMPOSE.to_owned() };
-        output::print(&format!("\nOn the next host, run:\n\n{}\n{advice}", invitation(&token, self.overlay)))
+        let without_bridges = if bridging::missing_part().is_some() { ADVICE_WITHOUT_BRIDGES } else { "" };
+        let invitation = invitation(&token, self.overlay);
+        output::print(&format!("\nOn the next host, run:\n\n{invitation}\n{advice}{without_bridges}"))
     }
 }
 
@@ -249,6 +253,11 @@ const ADVICE_FOR_COMPOSE: &str = "\
 For Compose, create a network with `vxmesh network create NAME --opt encrypted`,
 and mark it as `external: true` in the Compose file.
 For Swarm, run `vxmesh install docker --overlay`.
+";
+
+const ADVICE_WITHOUT_BRIDGES: &str = "
+Docker has no bridges on this kernel. Run `docker context use vxmesh`, and
+Compose files work unchanged. A `build:` that downloads needs `network: host`.
 ";
 
 /// It leads with the context, because only there does vxmesh open the published ports on every kernel.

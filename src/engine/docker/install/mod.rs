@@ -32,9 +32,11 @@ use super::ids::SWARM_DRIVER;
 use super::paths;
 use crate::api;
 use crate::client::{Client, path};
+use crate::engine::features::{self, Engine};
 pub use crate::engine::steps::InstallSteps;
 use crate::engine::steps::wait_for;
 use crate::host::config::{DEFAULT_DOCKER, docker_socket};
+use crate::host::inspect::bridging;
 use crate::host::net::{address_filter, docker_user, iptables};
 use crate::host::os::socket_file;
 
@@ -52,13 +54,20 @@ pub struct DockerInstallTarget<'a> {
 }
 
 /// Sets up vxmesh as this host's Docker network driver. Idempotent. With `join` this host joins a cluster. With
-/// `overlay`, the user gets a Docker context in which `overlay` means vxmesh.
+/// `overlay`, the user gets a Docker context in which `overlay` means vxmesh. Where the kernel allows no bridges, the
+/// user gets it anyway, since `bridge` means vxmesh there too.
 pub fn install(
     host: &DockerInstallTarget<'_>,
     join: Option<&api::ClusterJoin>,
     overlay: bool,
     steps: &InstallSteps<'_>,
 ) -> anyhow::Result<()> {
+    // First, since dockerd does not start without these settings.
+    let needed_settings = features::needed_settings(Engine::Docker, &bridging::probe()?);
+    if let Some(settings) = &needed_settings {
+        steps.note(settings);
+    }
+
     let (data_dir, docker) = prepare_daemon(host, steps)?;
     let socket = host.socket(&docker)?;
     let dockerd = BlockingDockerApi::new(&socket)?;
@@ -73,7 +82,7 @@ pub fn install(
     if !steps.dry_run {
         await_swarm(&dockerd, steps);
     }
-    if overlay {
+    if overlay || needed_settings.is_some() {
         context::install(&paths::proxy(host.daemon.socket(), &socket), steps)?;
     }
 

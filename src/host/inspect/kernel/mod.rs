@@ -76,6 +76,13 @@ pub struct KernelFinding {
     pub why: Option<String>,
 }
 
+impl KernelFinding {
+    /// Whether NAT could not be tried, for want of the programs that container engines need for it too.
+    pub(super) fn lacks_programs(&self) -> bool {
+        self.why.as_deref() == Some(nat::NO_PROGRAMS)
+    }
+}
+
 /// Tries `parts` in a new network namespace, which is gone afterwards. The kernel may load modules, as for a container
 /// engine.
 pub(crate) fn examine(parts: &[KernelPart]) -> Vec<KernelFinding> {

@@ -10,6 +10,8 @@ use crate::host::net::nftables::Nftables;
 /// A running kernel has this file if it has the tables of iptables-legacy.
 const LEGACY_TABLES_PATH: &str = "/proc/thread-self/net/ip_tables_names";
 
+pub(super) const NO_PROGRAMS: &str = "neither iptables nor nft is installed";
+
 const IPTABLES_ARGUMENTS: &str = "-t nat -A POSTROUTING -s 192.0.2.0/24 -j MASQUERADE";
 const NFT_SCRIPT: &str = "add table ip t; \
     add chain ip t c { type nat hook postrouting priority 100; }; \
@@ -50,7 +52,7 @@ fn without_programs() -> io::Error {
     if !Path::new(LEGACY_TABLES_PATH).exists() && matches!(Nftables::open_if_in_kernel(), Ok(None)) {
         return io::Error::new(ErrorKind::Unsupported, "the kernel has neither nf_tables nor ip_tables");
     }
-    io::Error::other("neither iptables nor nft is installed")
+    io::Error::other(NO_PROGRAMS)
 }
 
 fn means_absence(message: &str) -> bool {
