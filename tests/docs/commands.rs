@@ -14,7 +14,7 @@ const NOT_COMMANDS: &[&str] =
 /// Messages that speak of a verb, and advise nothing.
 const NAMES_IN_MESSAGES: [&str; 2] = ["vxmesh run", "vxmesh apply -f"];
 /// Its quotations are the labels of key derivations.
-const PROTOCOL_PAGE: &str = "docs/reference/protocol.md";
+const PROTOCOL_PAGE: &str = "docs/internals/protocol.md";
 /// What a placeholder may stand for.
 const SAMPLE_VALUES: [&str; 6] = ["81", "192.0.2.9", "10.9.0.0/24", "192.0.2.9:81", "a=b", "a"];
 
