@@ -47,6 +47,8 @@ support::ignore_without_root!();
 const NOT_RUN: &[(&str, usize)] = &[
     // The build and the installation, and an excerpt that tests/demo.rs checks.
     ("README.md", 3),
+    // The comparison with Docker's overlay, which `tests/machine/run compare` checks.
+    ("docs/engines/docker-migration.md", 1),
     // A part of a stack file. tests/engines/ports deploys one like it.
     ("docs/engines/docker.md", 1),
     // Firecracker needs KVM.
@@ -61,7 +63,6 @@ const NOT_RUN: &[(&str, usize)] = &[
     ("docs/operate/platforms.md", 3),
     ("docs/operate/upgrades.md", 2),
     ("docs/reference/api.md", 2),
-    ("docs/reference/docker-compared.md", 1),
     // The diagram.
     ("docs/start/concepts.md", 1),
     // The build of the packages, ufw and firewalld.
