@@ -75,6 +75,8 @@ docker commit --change 'CMD ["/prometheus", "--config.file=/etc/prometheus/prome
             (routes, &*second_traefik),
             ("--name caddy", &*with_caddy),
             ("--name prometheus", &*with_prometheus),
+            // Debian 12 has Prometheus 2.42, which refuses this option of 2.54.
+            ("        match_first_network: false\n", ""),
         ];
         let mut page = Reader::open("docs/engines/reverse-proxy.md", &replaced);
         let underlay = &Underlay::new();
