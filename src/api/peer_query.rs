@@ -71,7 +71,7 @@ pub(crate) enum PeerQuery {
 #[serde(default)]
 pub(crate) struct EnforcementReport {
     pub(crate) endpoints: Vec<Id>,
-    /// Whether its way out has been moved from Docker's bridges to vxmesh.
+    /// Whether its egress has been moved from Docker's bridges to vxmesh.
     pub(crate) holds_egress: bool,
     /// Whether the clients of the ports that Docker has opened are filtered.
     pub(crate) holds_ingress: bool,

@@ -162,7 +162,7 @@ impl Netlink {
         }
     }
 
-    /// Whether the container has chosen its own way out, which may need its `bridges`: a VPN, a gateway container
+    /// Whether the container has chosen its own egress path, which may need its `bridges`: a VPN, a gateway container
     /// there, or an interface of another driver. `ours` are the indexes of vxmesh's interfaces.
     pub(crate) fn has_own_way_out(&self, bridges: &[BridgeLink], ours: &[u32]) -> Result<bool, Error> {
         for family in IpFamily::BOTH {

@@ -34,7 +34,7 @@ pub(in crate::daemon) struct BridgeGuard {
     moved: MovedTraffic,
     /// When to look again whether [`MovedTraffic::OpenConnections`] has any.
     next_socket_scan: Option<Instant>,
-    /// Whether a VPN, a gateway container or another driver has the container's way out.
+    /// Whether a VPN, a gateway container or another driver carries the container's egress.
     has_own_way_out: bool,
     /// The interface on a bridge that has a default route.
     bridge_with_default_route: Option<String>,
@@ -268,7 +268,7 @@ impl BridgeGuard {
         self.filter.error().or(self.host_filter_error.as_ref())
     }
 
-    /// Whether the container's way out leads through vxmesh, and through no bridge.
+    /// Whether the container's egress leads through vxmesh, and through no bridge.
     pub(in crate::daemon) fn holds_egress(&self, needs: &BridgeNeeds) -> bool {
         self.moved == MovedTraffic::All && self.uncovered_default_route(needs).is_none()
     }
