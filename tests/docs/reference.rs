@@ -12,6 +12,8 @@ use clap::{Arg, Command, CommandFactory};
 use vxmesh::cli::Cli;
 use vxmesh_datapath::core::stats::drops::DropReason;
 
+use crate::files;
+
 const ROOT: &str = support::ROOT;
 const UPDATE: &str = "VXMESH_UPDATE_DOCS=1 tests/quick --lib --test docs -- reference";
 
@@ -161,6 +163,46 @@ fn first_column(page: &str, heading: &str) -> BTreeSet<String> {
     let section = text.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
     let cells = section.lines().filter_map(|line| line.strip_prefix("| ")?.split('|').next());
     cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).map(str::to_owned).collect()
+}
+
+/// Returns the labels in the source's string constants that have `_LABEL` in their name.
+fn label_constants() -> BTreeSet<String> {
+    let mut labels = BTreeSet::new();
+    for file in files::below("src").iter().filter(|file| file.ends_with(".rs")) {
+        for line in read(file).lines() {
+            let Some((name, value)) = line.split_once(": &str = \"") else { continue };
+            let label = value.trim_end_matches("\";");
+            if !name.contains("_LABEL") || !label.starts_with("vxmesh.") {
+                continue;
+            }
+
+            // The page shows a prefix with a placeholder.
+            let placeholder = if label.ends_with('.') { "NAME" } else { "" };
+            labels.insert(format!("{label}{placeholder}"));
+        }
+    }
+    labels
+}
+
+/// Returns the strings of a constant array in a source file, each with a prefix.
+fn prefixed_keys(file: &str, constant: &str, prefix: &str) -> Vec<String> {
+    let source = read(file);
+    let (_, rest) = source.split_once(&format!("const {constant}:")).unwrap();
+    let (array, _) = rest.split_once("];").unwrap();
+    array.split('"').skip(1).step_by(2).map(|key| format!("{prefix}{key}")).collect()
+}
+
+#[test]
+fn the_table_of_labels_has_those_of_the_source() {
+    let mut in_source = label_constants();
+    in_source.extend(prefixed_keys("src/engine/settings.rs", "SETTING_KEYS", "vxmesh."));
+    in_source.extend(prefixed_keys("src/engine/settings.rs", "SETTING_KEYS", "vxmesh/"));
+    in_source.extend(prefixed_keys("src/engine/settings.rs", "BALANCING_KEYS", "vxmesh."));
+    in_source.extend(prefixed_keys("src/engine/cni/keys.rs", "POD_ANNOTATIONS", "vxmesh/"));
+
+    let in_table = first_column("docs/reference/labels.md", "All labels");
+    let differing = Vec::from_iter(in_source.symmetric_difference(&in_table));
+    assert!(differing.is_empty(), "not in docs/reference/labels.md, or only there: {differing:?}");
 }
 
 #[test]
