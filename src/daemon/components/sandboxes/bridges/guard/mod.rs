@@ -1,18 +1,19 @@
-//! Keeps the routing rules and the filter of one container, and knows what gets around them.
+//! Keeps the routing rules and the filter of one container.
+
+mod problems;
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use vxmesh_controlplane::node::BridgePorts;
-use vxmesh_controlplane::tables::{Id, Protocol, listed};
+use vxmesh_controlplane::tables::{Id, Protocol};
 use vxmesh_datapath::core::policy::RefusedClients;
 
 use super::super::reply_routes::ranges;
 use super::filters;
 use super::find::{BridgeFinder, DockerBridge};
 use super::needs::{BridgeNeeds, IngressRules, RuleReach};
-use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::host::error::Error;
 use crate::host::helper::filter_rules::{AddressFilter, AddressRule, FilterHook};
 use crate::host::net::address_filter::{KeptFilter, has_filter_here, remove_filter_here};
@@ -22,7 +23,6 @@ use crate::host::sandbox::sockets::has_connection_here;
 
 /// Reading a namespace's sockets takes milliseconds, and a connection may last as long as its container.
 const SOCKET_SCAN_INTERVAL: Duration = Duration::from_secs(10);
-const OWN_RULES_REMEDY: &str = "only a network has these rules, so give them to the container or its service";
 
 /// What is in force in one container.
 #[derive(Debug, Default)]
@@ -310,79 +310,10 @@ impl BridgeGuard {
         };
         self.bridge_with_default_route.as_ref().filter(|name| !is_covered(name))
     }
-
-    /// The problem of the container `name` if a bridge leads around its egress rules.
-    pub(in crate::daemon) fn egress_bypass(&self, name: &str, needs: &BridgeNeeds) -> Option<ActiveProblem> {
-        let first = self.finder.bridges.first().filter(|_| needs.egress != RuleReach::Nowhere && !needs.is_paused)?;
-        let (interface, remedy) = match self.uncovered_default_route(needs) {
-            uncovered if self.has_own_way_out => (
-                uncovered.unwrap_or(&first.attached.link.name),
-                "vxmesh leaves the routes of a VPN or a gateway container alone, so keep the container off Docker's \
-                 bridges",
-            ),
-            None => return None,
-            Some(interface) if needs.ways_out.is_empty() => {
-                (interface, "make that network internal, or connect the container to a vxmesh network that is not")
-            }
-            Some(interface) => (interface, OWN_RULES_REMEDY),
-        };
-        Some(codes::bypass_by_interface(name, format!("{interface:?}"), "rules", remedy))
-    }
-
-    /// The problem of the container `name` if a bridge leads around its ingress rules, or around a rate that it has.
-    pub(in crate::daemon) fn other_bypass(
-        &self,
-        name: &str,
-        needs: &BridgeNeeds,
-        has_rate: bool,
-    ) -> Option<ActiveProblem> {
-        let interface = self.bridge_with_default_route.as_ref()?;
-        let has_open_port = needs.ports.iter().any(|run| !run.address.is_loopback());
-        let is_unfiltered = !self.has_bridge_within(needs.ingress);
-
-        let (limit, remedy) = if needs.ingress != RuleReach::Nowhere && has_open_port && is_unfiltered {
-            ("ingress rules", OWN_RULES_REMEDY)
-        } else if has_rate && (!self.holds_egress(needs) || has_open_port) {
-            match self.bridges_within(RuleReach::GatewayBridge).next() {
-                Some(_) => ("rate", "restart the container, so that it no longer has an interface on Docker's bridge"),
-                None => ("rate", "disconnect the container from that network, or make the network internal"),
-            }
-        } else {
-            return None;
-        };
-        Some(codes::bypass_by_interface(name, format!("{interface:?}"), limit, remedy))
-    }
-
-    /// The problem of the container `name` if its filter, or the replies of its UDP ports, cannot be as they should.
-    pub(in crate::daemon) fn shortcoming(&self, name: &str, needs: &BridgeNeeds) -> Option<ActiveProblem> {
-        let has_udp_port = needs.ports.iter().any(|run| run.protocol == Protocol::Udp);
-        let (effect, why) = match self.filter_error() {
-            Some(why) if self.closed_ports.is_empty() => ("some connections there bypass its rules".to_owned(), &**why),
-            Some(why) => (format!("its ports {} answer no client from outside", port_list(&self.closed_ports)), &**why),
-            None if matches!(self.refused, ClientVerdicts::TooMany) && self.holds_ingress(needs) => (
-                "its published ports are closed".to_owned(),
-                "its ingress rules have thousands of subnets and hundreds of ports",
-            ),
-            None if self.moved == MovedTraffic::All && has_udp_port && !can_route_by_port() => (
-                "its published UDP ports may not answer".to_owned(),
-                "routing rules cannot name ports before Linux 4.17",
-            ),
-            None => return None,
-        };
-        Some(codes::bridge_unfiltered(name, effect, why))
-    }
 }
 
 fn targets_of(run: &BridgePorts) -> impl Iterator<Item = (Protocol, u16)> {
     run.targets().map(|target| (run.protocol, target))
-}
-
-/// `80/tcp, 5000-5010/udp`.
-fn port_list(ports: &[ReplyPorts]) -> String {
-    listed(ports.iter().map(|(protocol, ports)| match ports.start() == ports.end() {
-        true => format!("{}/{protocol}", ports.start()),
-        false => format!("{}-{}/{protocol}", ports.start(), ports.end()),
-    }))
 }
 
 /// Whether the calling thread's namespace has a connected socket that sends through the gateway of one of `ways_out`.
