@@ -68,9 +68,13 @@ impl Lab {
     /// Asks for a forbidden name at the ports of dockerd's resolver.
     fn assert_no_way_to_dockerd(&self, container: &str) {
         for (protocol, option) in [("udp", "+notcp"), ("tcp", "+tcp")] {
-            let ss = format!("ss --{protocol} -Hlnp | grep dockerd | grep -o '11:[0-9]*'");
-            let port = self.host.run(&self.inside(container, &ss));
-            self.assert_is_not_asked_upstream(container, &format!("+time=1 {option} -p {}", &port[3..]));
+            let ss = format!("ss --{protocol} -Hlnp | grep dockerd | grep -o '11:[0-9]*' || true");
+            let ports = self.host.run(&self.inside(container, &ss));
+            // The current dockerd closes the sockets of a resolver that could not start, sooner or later.
+            assert!(!ports.is_empty() || self.host.current_docker().is_some(), "dockerd has no port for {protocol}");
+            for port in ports.lines() {
+                self.assert_is_not_asked_upstream(container, &format!("+time=1 {option} -p {}", &port[3..]));
+            }
         }
     }
 
