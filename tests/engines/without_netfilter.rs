@@ -109,12 +109,16 @@ fn containers_get_all_their_names(docker: Docker) {
 
     // Its own resolver is asked from within it, and the host's is not asked in its place.
     assert!(!lab.connects_at_once("--dns 127.0.0.1", "private.test"));
-    host.run(&format!("{RUN} --name own --dns 127.0.0.1 busybox sleep 1000"));
+    host.run("docker network create -d vxmesh --ipam-driver vxmesh --internal closed");
+    host.run("docker run --detach --name own --network closed --dns 127.0.0.1 busybox sleep 1000");
     let namespace = File::open(host.file(&format!("/proc/{}/ns/net", lab.pid("own")))).unwrap();
     let own_zone = within(namespace, ZoneServer::start);
     own_zone.set("private.test", &["203.0.113.7"]);
     assert_eq!(["", "+tcp"].map(|how| lab.dig("own", &format!("{how} private.test"))), ["203.0.113.7"; 2]);
     assert!(!lab.zone.asked().iter().any(|name| name.contains("private")), "{:?}", lab.zone.asked());
+
+    // Without one, an internal network has no outside names.
+    host.run("! docker run --rm --network closed busybox nslookup secret.test");
 
     // An allowlist leaves Docker's API open, and holds across a restart of the daemon.
     let labels = "--label vxmesh.allow=a.test --label vxmesh.docker-api=read-only";
@@ -182,6 +186,7 @@ mod long {
         let underlay = Underlay::new();
         let host = Host::start(&underlay, 1);
         host.stop_docker();
+        host.run("nft flush ruleset");
         // The directory gets an overlay, so that this machine keeps the programs.
         host.run("mkdir /run/upper /run/work");
         host.run("mount -t overlay -o lowerdir=/usr/sbin,upperdir=/run/upper,workdir=/run/work none /usr/sbin");

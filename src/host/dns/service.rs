@@ -271,6 +271,8 @@ impl DnsResponder {
     fn adapt(&self, client: &DnsClient, view: DnsView) -> DnsView {
         match self.bridges_of(client) {
             Some(_) => view.beside_bridge(),
+            // Its own resolvers are asked from within, so even on an internal network they may get any name.
+            None if self.choose_upstream(client).within.is_some() => view.without_engine().beside_bridge(),
             None if self.is_engine_out_of_path(client) => view.without_engine(),
             None => view,
         }

@@ -15,6 +15,7 @@ use rtnetlink::{LinkBridge, LinkVeth, LinkVxlan};
 use serde::{Deserialize, Serialize};
 use vxmesh_datapath::wire::vxlan;
 
+use self::nat::NatInUse;
 use crate::host::net::netlink::Netlink;
 
 const OWN_NETNS_PATH: &str = "/proc/self/ns/net";
@@ -97,10 +98,11 @@ pub(crate) fn examine(parts: &[KernelPart]) -> Vec<KernelFinding> {
 
 /// Leaves the calling thread in another namespace.
 fn in_new_namespace(parts: &[KernelPart]) -> Vec<KernelFinding> {
+    let nat_in_use = NatInUse::here();
     let entered = unshare(CloneFlags::CLONE_NEWNET);
     let findings = parts.iter().copied().map(|part| match (part, entered) {
         (KernelPart::Namespaces, _) => finding(part, entered.map_err(io::Error::from)),
-        (_, Ok(())) => finding(part, attempt(part)),
+        (_, Ok(())) => finding(part, attempt(part, nat_in_use)),
         (_, Err(_)) => unknown(part, "can only be checked in a new namespace"),
     });
     findings.collect()
@@ -109,8 +111,18 @@ fn in_new_namespace(parts: &[KernelPart]) -> Vec<KernelFinding> {
 fn finding(part: KernelPart, result: io::Result<()>) -> KernelFinding {
     match result {
         Ok(()) => KernelFinding { part, works: Some(true), why: None },
-        Err(e) if part == KernelPart::Nat && e.kind() != ErrorKind::Unsupported => unknown(part, &e.to_string()),
+        Err(e) if may_pass(part, &e) => unknown(part, &e.to_string()),
         Err(e) => KernelFinding { part, works: Some(false), why: Some(e.to_string()) },
+    }
+}
+
+/// Whether an error may be over in a moment. The daemon acts on what bridges lack, so those parts need a refusal.
+fn may_pass(part: KernelPart, error: &io::Error) -> bool {
+    let is_refusal = matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::PermissionDenied);
+    match part {
+        KernelPart::Nat => error.kind() != ErrorKind::Unsupported,
+        KernelPart::Veth | KernelPart::Bridge => !is_refusal,
+        _ => false,
     }
 }
 
@@ -128,13 +140,13 @@ fn without_root(part: KernelPart) -> KernelFinding {
     }
 }
 
-fn attempt(part: KernelPart) -> io::Result<()> {
+fn attempt(part: KernelPart, nat_in_use: NatInUse) -> io::Result<()> {
     match part {
         KernelPart::Namespaces => Ok(()),
         KernelPart::Tun => tun(),
         KernelPart::Veth => link(LinkVeth::new("veth0", "veth1").build()),
         KernelPart::Bridge => link(LinkBridge::new("bridge0").up().build()),
-        KernelPart::Nat => nat::add_masquerade(),
+        KernelPart::Nat => nat::add_masquerade(nat_in_use),
         KernelPart::Vxlan => link(LinkVxlan::new("vxlan0", 1).port(vxlan::PORT).build()),
         KernelPart::IpVs => ip_vs(),
         KernelPart::Esp => esp::add_state(),
@@ -185,8 +197,10 @@ mod tests {
     }
 
     #[test]
-    fn nat_is_missing_only_if_the_kernel_says_so() {
-        assert_eq!(finding(KernelPart::Nat, Err(ErrorKind::Unsupported.into())).works, Some(false));
-        assert_eq!(finding(KernelPart::Nat, Err(ErrorKind::OutOfMemory.into())).works, None);
+    fn what_bridges_need_is_missing_only_if_the_kernel_says_so() {
+        for part in [KernelPart::Veth, KernelPart::Bridge, KernelPart::Nat] {
+            let works = |errno| finding(part, Err(io::Error::from_raw_os_error(errno))).works;
+            assert_eq!([libc::EOPNOTSUPP, libc::ENOMEM, libc::EMFILE].map(works), [Some(false), None, None]);
+        }
     }
 }

@@ -1,11 +1,14 @@
-//! Tries NAT as container engines use it. Call this in a network namespace that is thrown away.
+//! Tries NAT as container engines use it.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::process::Command;
 
+use vxmesh_datapath::core::family::IpFamily;
+
 use crate::host::net::iptables;
 use crate::host::net::nftables::Nftables;
+use crate::host::net::nftables::message::NftTable;
 
 /// A running kernel has this file if it has the tables of iptables-legacy.
 const LEGACY_TABLES_PATH: &str = "/proc/thread-self/net/ip_tables_names";
@@ -25,14 +28,38 @@ const MISSING_MODULE_MESSAGES: [&str; 4] = [
     "Could not process rule: No such file or directory",
 ];
 
-/// Adds a MASQUERADE rule. The error is `Unsupported` if the kernel certainly lacks NAT, and has another kind if the
-/// attempt says nothing about the kernel: a lock may be taken, or the programs may be missing.
-pub(super) fn add_masquerade() -> io::Result<()> {
+/// The host's tables that show NAT at work. An engine may have other programs than we find, as in a snap.
+#[derive(Clone, Copy, Default)]
+pub(super) struct NatInUse {
+    /// By Docker's nftables backend, which needs no iptables.
+    by_docker: bool,
+    by_iptables_nft: bool,
+}
+
+impl NatInUse {
+    /// Looks at the calling thread's namespace. A table that cannot be seen proves nothing.
+    pub(super) fn here() -> NatInUse {
+        let Ok(Some(nftables)) = Nftables::open_if_in_kernel() else { return NatInUse::default() };
+        let has_table = |name| nftables.has_table(NftTable { family: IpFamily::V4, name }).is_ok_and(|has| has);
+        NatInUse { by_docker: has_table("docker-bridges"), by_iptables_nft: has_table("nat") }
+    }
+}
+
+/// Adds a MASQUERADE rule, unless the host's tables have the answer. Call this in a namespace that is thrown away.
+///
+/// The error is `Unsupported` if the kernel certainly lacks NAT, and has another kind if the attempt says nothing about
+/// the kernel: a lock may be taken, or the programs may be missing.
+pub(super) fn add_masquerade(in_use: NatInUse) -> io::Result<()> {
+    if in_use.by_docker {
+        return Ok(());
+    }
+
     let output = match iptables::command("iptables").args(IPTABLES_ARGUMENTS.split(' ')).output() {
         Err(e) if e.kind() == ErrorKind::NotFound => Command::new("nft").arg(NFT_SCRIPT).output(),
         output => output,
     };
     let output = match output {
+        Err(e) if e.kind() == ErrorKind::NotFound && in_use.by_iptables_nft => return Ok(()),
         Err(e) if e.kind() == ErrorKind::NotFound => return Err(without_programs()),
         output => output?,
     };
