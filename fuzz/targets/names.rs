@@ -9,7 +9,8 @@ use std::time::Duration;
 use libfuzzer_sys::fuzz_target;
 use vxmesh_controlplane::dns::forward::{DnsForwarder, UpstreamOutcome, at};
 use vxmesh_controlplane::dns::{
-    DnsTransport, DnsVerdict, DnsView, DnsZone, ZoneEndpoint, ZoneService, ZoneTask, answer,
+    DnsTransport, DnsVerdict, DnsView, DnsZone, ZoneEndpoint, ZoneService, ZoneTask, answer, reconcile_with_alias,
+    without_cookie,
 };
 use vxmesh_controlplane::peer_state::PeerState;
 use vxmesh_controlplane::tables::Protocol;
@@ -18,7 +19,7 @@ use vxmesh_controlplane::tables::Protocol;
 static VIEW: LazyLock<DnsView> = LazyLock::new(|| {
     let addresses: Vec<IpAddr> = (0..100).map(|n| IpAddr::from([10, 1, 0, n])).collect();
     let both = [addresses[2], IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, 2])];
-    let aliases = ["api".to_owned(), "many".to_owned()];
+    let aliases = ["api".to_owned(), "many".to_owned(), "a.b".to_owned()];
     let zone = DnsZone::new(
         "web",
         false,
@@ -48,6 +49,9 @@ fuzz_target!(|input: &[u8]| {
     vxmesh_fuzz::explain::resolver(input);
     let Some((kind, message)) = input.split_first() else { return };
     drop(vxmesh_controlplane::dns::DnsSummary::read(message));
+    remove_cookie(message);
+    drop(reconcile_with_alias(&VIEW, message.to_vec()));
+
     let transport = if kind & 1 == 0 { DnsTransport::Datagram(4096) } else { DnsTransport::Tcp };
     match answer(&VIEW, transport, message, (*kind).into()) {
         DnsVerdict::Drop => assert!(message.len() < 12 || message[2] & 0x80 != 0),
@@ -59,6 +63,14 @@ fuzz_target!(|input: &[u8]| {
         DnsVerdict::Forward(question) => forward(question, message),
     }
 });
+
+/// A query without its cookie has the same header, and no further cookie.
+fn remove_cookie(query: &[u8]) {
+    let relayed = without_cookie(query);
+    assert!(relayed.len() <= query.len());
+    assert_eq!(relayed.get(..12), query.get(..12));
+    assert_eq!(without_cookie(&relayed), relayed);
+}
 
 /// Uses both the question and the client's bytes as a resolver's answer.
 fn forward(question: Vec<u8>, answer: &[u8]) {

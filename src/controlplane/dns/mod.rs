@@ -10,7 +10,8 @@
 //! 2. Another opcode: NOTIMP. QDCOUNT other than 1: FORMERR. Another class, or a zone transfer: REFUSED.
 //! 3. The name or alias of an endpoint or a service on one of the client's networks, with or without `.network`:
 //!    its addresses, shuffled. NODATA for other types, and HINFO for ANY (RFC 8482). NXDOMAIN if all its holders are
-//!    endpoints whose hosts are gone.
+//!    endpoints whose hosts are gone. Types such as SOA and TXT of a name like `shop.example` count as outside the
+//!    cluster: see `domain_alias`.
 //! 4. `tasks.` and a service's name or alias: the addresses of the endpoints that take new flows. With `all.`:
 //!    those of all running ones, also before they are healthy.
 //! 5. `_port._proto.` and a name of a service with that port: SRV (RFC 2782) to `service.network`, or to each
@@ -30,6 +31,8 @@
 //! answer has at most as many records as fit.
 
 pub mod aliases;
+mod cookie;
+mod domain_alias;
 mod endpoint_names;
 pub mod forward;
 pub mod gate;
@@ -46,6 +49,9 @@ mod zone;
 
 use std::net::IpAddr;
 
+pub use cookie::without_cookie;
+pub use domain_alias::reconcile_with_alias;
+use domain_alias::{is_record_below_domain, is_record_of_domain};
 pub(crate) use endpoint_names::EndpointNames;
 pub use endpoint_names::ZoneEndpoint;
 use hickory_proto::op::ResponseCode;
@@ -80,7 +86,9 @@ pub fn answer(view: &DnsView, transport: DnsTransport, message: &[u8], seed: u64
         Err(code) => return DnsVerdict::Answer(request.refuse(code)),
     };
 
-    if let Some(found) = lookup(view, name, kind) {
+    if let Some(found) = lookup(view, name, kind)
+        && !is_left_to_domain(view, name, kind, &found)
+    {
         return DnsVerdict::Answer(reply(&request, transport, found, seed));
     }
 
@@ -91,6 +99,12 @@ pub fn answer(view: &DnsView, transport: DnsTransport, message: &[u8], seed: u64
     }
 }
 
+/// Whether a query for one of the cluster's names is treated as one for an outside name, in spite of what was `found`.
+fn is_left_to_domain(view: &DnsView, name: &Name, kind: RecordType, found: &DnsLookup<'_>) -> bool {
+    let is_missing_below = matches!(found, DnsLookup::NoName) && is_record_below_domain(view, name, kind);
+    view.may_resolve_outside() && (is_missing_below || is_record_of_domain(view, name, kind))
+}
+
 /// The name in a valid query for A or AAAA records, as zones have it: in lower case, without the final dot.
 pub fn name_in_address_query(message: &[u8]) -> Option<String> {
     let request = DnsRequest::read(message)?;
@@ -99,10 +113,13 @@ pub fn name_in_address_query(message: &[u8]) -> Option<String> {
 }
 
 /// The response to a query for A or AAAA records, whose name the caller has resolved to `addresses` of both families.
+/// Without any, the name does not exist.
 pub fn answer_with(addresses: &[IpAddr], transport: DnsTransport, message: &[u8], seed: u64) -> Option<Vec<u8>> {
     let request = DnsRequest::read(message)?;
     let (_, kind) = request.question().ok()?;
-    Some(reply(&request, transport, addresses_of_type(addresses.iter().copied(), kind), seed))
+    let found =
+        if addresses.is_empty() { DnsLookup::NoName } else { addresses_of_type(addresses.iter().copied(), kind) };
+    Some(reply(&request, transport, found, seed))
 }
 
 /// Those of a name's addresses that a query for A or AAAA records asks for.

@@ -370,7 +370,7 @@ impl DnsView {
     /// The RCODE for external names, if they are not forwarded. Queries from processes of the host are not: the
     /// process may be the host's own resolver, which would cause a forwarding loop.
     pub(super) fn refusal(&self) -> Option<ResponseCode> {
-        let internal = self.zones.iter().all(|zone| zone.internal);
+        let internal = self.is_internal();
         match self.place {
             // After REFUSED, musl would wait five seconds for another resolver.
             DnsClientKind::Container if internal => Some(ResponseCode::NXDomain),
@@ -378,6 +378,29 @@ impl DnsView {
             DnsClientKind::Engine | DnsClientKind::Host => Some(ResponseCode::Refused),
             _ => None,
         }
+    }
+
+    /// Whether all the client's networks are internal.
+    pub(super) fn is_internal(&self) -> bool {
+        self.zones.iter().all(|zone| zone.internal)
+    }
+
+    /// Whether the client may get an outside name: from us, or from its other resolver after our REFUSED.
+    pub(super) fn may_resolve_outside(&self) -> bool {
+        !(self.is_internal() && matches!(self.place, DnsClientKind::Container | DnsClientKind::Vm))
+    }
+
+    /// Whether `name` was given to an endpoint or a service as it is, and is not also one that the cluster derives from
+    /// another: `NAME.NETWORK`, `tasks.NAME` or `all.NAME`.
+    pub(super) fn has_given_name(&self, name: &str) -> bool {
+        let service = name.strip_prefix("tasks.").or_else(|| name.strip_prefix("all."));
+        let is_derived_in = |zone: &Arc<DnsZone>| {
+            service.is_some_and(|service| zone.running.contains_key(service))
+                || inside(name, &zone.name).is_some_and(|short| zone.has(short))
+        };
+        self.answering_zones().any(|zone| zone.has(name))
+            && !self.zones.iter().any(is_derived_in)
+            && !self.is_known(name)
     }
 
     /// Finds `name` or `name.network`. If several networks have the name, only one network's addresses are returned,

@@ -1,5 +1,7 @@
 //! Which questions are answered, forwarded or dropped.
 
+mod cookie;
+mod domain_alias;
 mod forward;
 mod gate;
 mod service;
