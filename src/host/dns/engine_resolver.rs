@@ -20,7 +20,7 @@ use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
-use vxmesh_controlplane::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN};
+use vxmesh_controlplane::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN, without_cookie};
 use vxmesh_controlplane::node::{NamespaceId, Sandbox};
 
 use super::address::{OtherPorts, RESOLVER_IP};
@@ -206,10 +206,11 @@ impl EngineRelay {
             }
             _ if !self.service.gates.is_open(&self.client) => EngineRoute::Drop,
             _ if query.len() > MAX_DNS_QUERY_LEN => EngineRoute::Drop,
-            DnsVerdict::Answer(answer) => {
-                EngineRoute::Engine { query: query.to_vec(), fallback: Some(answer).filter(|ours| is_final(ours)) }
-            }
-            DnsVerdict::Forward(_) => EngineRoute::Engine { query: query.to_vec(), fallback: None },
+            DnsVerdict::Answer(answer) => EngineRoute::Engine {
+                query: without_cookie(query),
+                fallback: Some(answer).filter(|ours| is_final(ours)),
+            },
+            DnsVerdict::Forward(_) => EngineRoute::Engine { query: without_cookie(query), fallback: None },
             _ => EngineRoute::Drop,
         }
     }
@@ -265,7 +266,7 @@ impl EngineRelay {
             self.service.observe(&self.client, &fallback, None);
             return Some(fallback);
         }
-        Some(self.service.review(&self.client, answer?))
+        Some(self.service.review(&self.client, self.service.reconcile_with_alias(&self.client, answer?)))
     }
 
     /// Serves a Docker container's DNS over UDP. Queries arrive at `clients`. We answer the cluster's names ourselves,

@@ -267,6 +267,12 @@ impl DnsResponder {
         answer
     }
 
+    /// See [`dns::reconcile_with_alias`]. Call this before [`DnsResponder::review`].
+    pub(super) fn reconcile_with_alias(&self, client: &DnsClient, answer: Vec<u8>) -> Vec<u8> {
+        let Some(view) = self.view(client) else { return answer };
+        dns::reconcile_with_alias(&view, answer)
+    }
+
     /// A client's view, as its other resolvers change it.
     fn adapt(&self, client: &DnsClient, view: DnsView) -> DnsView {
         match self.bridges_of(client) {
@@ -380,7 +386,7 @@ impl PendingUpstreamQuery<'_> {
         let gates = &self.service.gates;
         let client = self.query.client().clone();
         gates.settle(&client).await;
-        let answer = self.ask(transport).await;
+        let answer = self.service.reconcile_with_alias(&client, self.ask(transport).await);
         // Rules for names concern the outside, and a bridge's own names never get there.
         if gates.of(&client).is_none() || self.is_for_bridges() {
             self.service.observe(&client, &answer, None);
