@@ -2,9 +2,11 @@
 
 use std::fs::File;
 
+use hickory_proto::rr::RData;
+use hickory_proto::rr::rdata::TXT;
 use support::engines::{self, Docker, Host, Underlay};
 use support::wait_until;
-use support::zone_server::ZoneServer;
+use support::zone_server::{ZoneServer, record};
 
 use crate::policy_names::within;
 use crate::swarm::eventually;
@@ -172,9 +174,21 @@ fn a_link_comes_first_also_under_an_allowlist_and_after_a_restart() {
     assert_eq!(host.run(&dig(host, "outside")), "");
     assert_eq!(upstream.asked(), [""; 0]);
 
+    // A link hides its name on its own networks, and `proxy` has no link `app`.
+    let wait_no_db = || eventually(host, &format!("{} | grep NXDOMAIN", dig(host, "+noshort +comments db")));
     host.run("docker kill store wiki-app");
-    wait_answer(host, "db", RIVAL);
+    wait_no_db();
     wait_answer(host, "app", RIVAL);
+
+    // The next daemon has never seen the target run.
+    host.kill_vxmesh();
+    host.start_vxmesh();
+    host.run("vxmesh policy rm front b.test");
+    wait_no_db();
+    host.run("docker start store");
+    wait_answer(host, "db", STORE);
+    host.run("docker rm --force store");
+    wait_no_db();
 }
 
 #[test]
@@ -206,4 +220,49 @@ fn a_link_loses_no_replica_and_no_address_family() {
 
     assert_eq!(answer("web"), "10.8.0.11 10.8.0.12");
     assert_eq!(answer("web-1"), "10.8.0.11");
+}
+
+#[test]
+fn an_alias_hides_no_other_record_of_its_domain_and_no_answer_has_a_cookie() {
+    need!(engines::can_run().and_then(|()| support::tool("dig")));
+    let host = &Host::start(&Underlay::new(), 1);
+    host.run("echo 'nameserver 127.0.0.1' >/etc/resolv.conf");
+    let upstream = within(host.namespace(), ZoneServer::start);
+    for name in ["shop.test", "_acme-challenge.shop.test", "secret.test"] {
+        upstream.set_records(name, vec![record(name, RData::TXT(TXT::try_from("public".to_owned()).unwrap()))]);
+    }
+
+    host.start_vxmesh();
+    host.run("vxmesh network create proxy --subnet 10.9.0.0/24; ip netns add rival");
+    let aliases = "--alias shop.test --alias unknown.test --alias secret.test";
+    host.run(&format!("vxmesh attach proxy --netns rival --ip {RIVAL} {aliases}"));
+    eventually(host, "docker network inspect proxy");
+    host.run("docker run --detach --name front --network proxy busybox web");
+
+    let expect_no_data = |dig: &str, name: &str| {
+        let said = host.run(&format!("{dig} +noshort +comments {name} TXT"));
+        assert!(said.contains("status: NOERROR") && said.contains("ANSWER: 0"), "{dig}: {said}");
+    };
+    let expect_records = |dig: &str| {
+        assert_eq!(host.run(&format!("{dig} shop.test A")), RIVAL, "{dig}");
+        for name in ["shop.test", "_acme-challenge.shop.test"] {
+            let said = host.run(&format!("{dig} +noshort +comments +cookie {name} TXT"));
+            assert!(said.contains("\"public\"") && !said.contains("COOKIE"), "{dig}: {said}");
+        }
+        expect_no_data(dig, "unknown.test");
+    };
+
+    let [udp, tcp] = ["", "+tcp"].map(|option| dig(host, option));
+    // A VM asks its gateway.
+    let attached = ["127.0.0.11", "10.9.0.1"].map(|server| format!("ip netns exec rival dig +short @{server}"));
+    [&udp, &tcp].into_iter().chain(&attached).for_each(|dig| expect_records(dig));
+
+    // Without a subnet, a target means the container with that alias, and lets no query out.
+    let domains = "shop.test@203.0.113.0/24 '*.shop.test' unknown.test@203.0.113.0/24";
+    eventually(host, &format!("vxmesh policy allow front {domains} secret.test"));
+    for dig in [&udp, &tcp] {
+        expect_records(dig);
+        expect_no_data(dig, "secret.test");
+    }
+    assert_eq!(upstream.asked(), ["_acme-challenge.shop.test", "shop.test", "unknown.test"]);
 }

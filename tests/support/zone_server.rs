@@ -9,6 +9,7 @@ use std::thread::{JoinHandle, sleep, spawn};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, OpCode, ResponseCode};
+use hickory_proto::rr::rdata::opt::EdnsCode;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 #[derive(Default)]
@@ -99,6 +100,8 @@ impl Zone {
         let mut reply = Message::response(query.metadata.id, OpCode::Query);
         reply.metadata.recursion_available = true;
         reply.queries = query.queries;
+        // As BIND does, it answers a cookie with one.
+        reply.edns = query.edns.filter(|edns| edns.option(EdnsCode::Cookie).is_some());
         match self.answers.lock().unwrap().get(&name) {
             Some(all) => reply.answers.extend(all.iter().filter(|r| kinds.contains(&r.record_type())).cloned()),
             None => reply.metadata.response_code = ResponseCode::NXDomain,

@@ -43,13 +43,13 @@ impl DockerDriver {
                 Some((container, service)) => names.describe(self.resolver_view(&container, service)),
                 None => names.forget(id),
             }
+            names.update_link_target(id, self.link_target_view(id));
         }
     }
 
     /// A running container, and the service that it joins by its label.
     fn for_resolver(&self, id: &ContainerId) -> Option<(Arc<ContainerInspect>, Option<String>)> {
-        let describe = |record: &ContainerRecord| Some((record.last_seen.clone()?, record.labelled_service().cloned()));
-        self.containers().record_for_resolver(id).and_then(describe)
+        self.containers().record_for_resolver(id).and_then(with_service)
     }
 
     /// The container as our resolver needs it: with its networks in the order in which Docker's resolver searches them.
@@ -61,21 +61,8 @@ impl DockerDriver {
         // answers a name that we have too.
         joined.order_by_key(|&(name, settings)| rank(name, settings, self.is_internal(&settings.network)));
 
-        let mut networks = Vec::new();
-        for (name, settings) in joined {
-            let is_ours = self.find_network(&settings.network).is_some();
-            networks.push(JoinedNetwork {
-                id: settings.network.to_string(),
-                name: name.clone(),
-                endpoint: ids::endpoint(&settings.endpoint),
-                is_ours,
-                // Our own zones have the names on our networks.
-                dns_names: if is_ours { Vec::new() } else { dns_names(container, name, settings) },
-                aliases: settings.aliases.clone().unwrap_or_default(),
-                addresses: [&settings.ipv4, &settings.ipv6].into_iter().filter_map(|ip| ip.parse().ok()).collect(),
-                links: settings.link_targets(),
-            });
-        }
+        let networks =
+            joined.into_iter().map(|(name, settings)| self.joined_network(container, name, settings)).collect();
 
         // Only an endpoint on our networks can be a backend.
         let is_on_ours = container.networks().any(|id| self.find_network(id).is_some());
@@ -85,6 +72,39 @@ impl DockerDriver {
             service: service.filter(|_| is_on_ours),
             compose_service: container.compose_service(),
             networks,
+        }
+    }
+
+    /// A container as the target of links, whether or not it runs: with all networks that it joins when it starts.
+    fn link_target_view(&self, id: &ContainerId) -> Option<EngineContainer> {
+        let (container, service) = self.containers().record(id).and_then(with_service)?;
+        let networks = container.network_settings.networks.iter();
+        Some(EngineContainer {
+            id: container.id.to_string(),
+            name: container.name().to_owned(),
+            service,
+            compose_service: container.compose_service(),
+            networks: networks.map(|(name, settings)| self.joined_network(&container, name, settings)).collect(),
+        })
+    }
+
+    fn joined_network(
+        &self,
+        container: &ContainerInspect,
+        name: &str,
+        settings: &DockerEndpointSettings,
+    ) -> JoinedNetwork {
+        let is_ours = self.find_network(&settings.network).is_some();
+        JoinedNetwork {
+            id: settings.network.to_string(),
+            name: name.to_owned(),
+            endpoint: ids::endpoint(&settings.endpoint),
+            is_ours,
+            // Our own zones have the names on our networks.
+            dns_names: if is_ours { Vec::new() } else { dns_names(container, name, settings) },
+            aliases: settings.aliases.clone().unwrap_or_default(),
+            addresses: [&settings.ipv4, &settings.ipv6].into_iter().filter_map(|ip| ip.parse().ok()).collect(),
+            links: settings.link_targets(),
         }
     }
 
@@ -110,6 +130,11 @@ impl DockerDriver {
             Err(e) => tracing::debug!("cannot list Docker's networks: {e}"),
         }
     }
+}
+
+/// A record's container, and the service that it joins by its label.
+fn with_service(record: &ContainerRecord) -> Option<(Arc<ContainerInspect>, Option<String>)> {
+    Some((record.last_seen.clone()?, record.labelled_service().cloned()))
 }
 
 /// Sorts a container's networks as libnetwork's `Endpoint.Less` would if all were bridges. That prefers an endpoint

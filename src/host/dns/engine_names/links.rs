@@ -19,7 +19,7 @@ type NetworkMember<'a> = (&'a EngineContainer, &'a JoinedNetwork);
 /// A client's links with one alias on one network.
 struct Link<'a> {
     alias: &'a str,
-    /// Those that run.
+    /// Those that are or were on this host. One that is down has no addresses.
     targets: Vec<&'a EngineContainer>,
     /// The client's networks on which the alias may lead to them, the preferred one first.
     networks: Vec<&'a JoinedNetwork>,
@@ -27,7 +27,8 @@ struct Link<'a> {
 
 impl EngineNames {
     /// If `query` asks for the alias of one of the container's links, alone or as `alias.network`, returns the
-    /// addresses of its targets. `None` also if those are gone: the name then means what it would without the link.
+    /// addresses of its targets. They are empty while the targets are down: the name then does not exist. `None` also
+    /// if no target was ever on this host: the name then means what it would without the link.
     ///
     /// A target is always a container of this host, as in Docker. In the cluster, its name may also be that of
     /// another host's replica, or another project's alias.
@@ -42,8 +43,9 @@ impl EngineNames {
 
         let name = name_in_address_query(query)?;
         let with_name = networks_with_name(client, &ours, &name);
-        client.networks.iter().find_map(|network| {
-            let (alias, targets) = network.link_called(&name)?;
+        let mut is_target_down = false;
+        for network in &client.networks {
+            let Some((alias, targets)) = network.link_called(&name) else { continue };
             let targets = targets.iter().filter_map(|target| described.container_called(target, network)).collect();
             // The name stays on the network that has it without the link, since rules may admit only that subnet.
             let networks = [&with_name[..], &[network]].concat();
@@ -51,11 +53,31 @@ impl EngineNames {
 
             // Compose links a service's name to its backends. Clients must still get the virtual IP.
             if linked.iter().any(|(container, _)| is_backend_behind(container, alias, &ours)) {
-                return None;
+                continue;
             }
             let addresses: Vec<_> = linked.iter().flat_map(|(_, place)| &place.addresses).copied().collect();
-            Some(addresses).filter(|addresses| !addresses.is_empty())
-        })
+            if !addresses.is_empty() {
+                return Some(addresses);
+            }
+            is_target_down |= !linked.is_empty();
+        }
+
+        // As in Docker, a link hides its name only on the networks that have the link.
+        let lacks_link = |network: &&JoinedNetwork| network.link_called(&name).is_none();
+        if !is_target_down || with_name.first().is_some_and(lacks_link) {
+            return None;
+        }
+        let on_bridge = client.networks.iter().filter(lacks_link).find_map(|it| described.addresses_on(it, &name));
+        Some(on_bridge.unwrap_or_default())
+    }
+
+    /// Records what a link needs to know of a container while that is down. `None` if it has been removed.
+    pub(crate) fn update_link_target(&self, id: &str, container: Option<EngineContainer>) {
+        // Wakes nobody, since no query waits for this.
+        self.described.send_if_modified(|described| {
+            described.link_targets.update(id, container, &described.by_id);
+            false
+        });
     }
 }
 
@@ -81,7 +103,10 @@ impl ComposeService {
 impl EngineContainer {
     /// The container with its place on a network that another container has joined.
     fn as_member_of(&self, network: &JoinedNetwork) -> Option<NetworkMember<'_>> {
-        Some((self, self.networks.iter().find(|place| place.id == network.id)?))
+        // A container that has never started may know its networks only by name.
+        let is_there =
+            |place: &&JoinedNetwork| place.id == network.id || (place.id.is_empty() && place.name == network.name);
+        Some((self, self.networks.iter().find(is_there)?))
     }
 }
 
@@ -127,9 +152,10 @@ impl DescribedContainers {
         has_linked_service.then_some(namesakes)
     }
 
-    /// The container that a link on `network` means by `target`.
+    /// The container that a link on `network` means by `target`: one that runs there, or else one that is down.
     fn container_called(&self, target: &str, network: &JoinedNetwork) -> Option<&EngineContainer> {
-        let (container, _) = self.members_of(network).find(|(container, place)| {
+        let down = self.link_targets.all().filter_map(|container| container.as_member_of(network));
+        let (container, _) = self.members_of(network).chain(down).find(|(container, place)| {
             container.name.eq_ignore_ascii_case(target) || place.dns_names.iter().any(|name| name == target)
         })?;
         Some(container)

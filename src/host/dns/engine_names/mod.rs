@@ -5,6 +5,7 @@
 //! first: it sends the names that it lacks upstream. So it gets only the names that dockerd has listed on a network
 //! that comes before all of ours with that name.
 
+mod link_targets;
 mod links;
 #[cfg(test)]
 mod tests;
@@ -21,10 +22,12 @@ use vxmesh_controlplane::dns::{DnsZone, name_in_address_query};
 use vxmesh_controlplane::node::{NamespaceId, NodeState};
 use vxmesh_controlplane::tables::Id;
 
+use self::link_targets::LinkTargets;
+
 /// How long a query waits for a dockerd that is silent. musl asks again after 2.5 s.
 pub(super) const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A running container, as dockerd describes it.
+/// A container, as dockerd describes it.
 #[derive(Clone, Debug)]
 pub(crate) struct EngineContainer {
     pub(crate) id: String,
@@ -88,6 +91,7 @@ struct DescribedContainers {
     ids_by_name: BTreeMap<String, BTreeSet<String>>,
     /// The aliases of all known links, also of containers that have not started yet.
     link_aliases: BTreeSet<String>,
+    link_targets: LinkTargets,
     /// Whether dockerd has described all its containers since the daemon's start, or was found to be away.
     is_first_list_done: bool,
     /// When dockerd has last answered a request for that list.
@@ -147,9 +151,13 @@ impl EngineNames {
         self.described.send_modify(|described| described.is_first_list_done = true);
     }
 
-    /// Forgets all containers when dockerd is gone. Its resolver is gone with it, so the cluster answers meanwhile.
+    /// Forgets what runs when dockerd is gone. Its resolver is gone with it, so the cluster answers meanwhile.
     pub(crate) fn clear(&self) {
-        self.described.send_replace(DescribedContainers { is_first_list_done: true, ..Default::default() });
+        self.described.send_modify(|described| {
+            // Nobody describes the stopped containers again when dockerd is back.
+            let link_targets = std::mem::take(&mut described.link_targets);
+            *described = DescribedContainers { link_targets, is_first_list_done: true, ..Default::default() };
+        });
     }
 
     /// Replaces the zones of each sandbox. `zones` has them by the network's id.

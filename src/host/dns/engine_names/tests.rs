@@ -154,7 +154,7 @@ fn front_with_links(links: &[(&str, &str)]) -> EngineNames {
 }
 
 #[test]
-fn a_link_comes_before_all_networks_until_its_target_is_gone() {
+fn a_link_comes_before_all_networks() {
     let names = front_with_links(&[("app", "cloud-app"), ("wiki", "removed")]);
     for (name, expected) in
         [("App", Some(LOCAL_ADDRESS)), ("app.cloud", Some(LOCAL_ADDRESS)), ("app.proxy", None), ("wiki", None)]
@@ -162,8 +162,71 @@ fn a_link_comes_before_all_networks_until_its_target_is_gone() {
         let expected = expected.map(|address| vec![address.parse().unwrap()]);
         assert_eq!(names.resolve_link(FRONT, &query(name)), expected, "{name}");
     }
+}
 
-    names.forget("cloud-app");
+/// Tells the resolver of a container that exists and does not run.
+fn stop(names: &EngineNames, container: EngineContainer) {
+    names.forget(&container.id);
+    names.update_link_target(&container.id.clone(), Some(container));
+}
+
+const NO_SUCH_NAME: Option<Vec<IpAddr>> = Some(Vec::new());
+
+#[test]
+fn a_link_hides_its_name_while_its_target_is_down() {
+    let names = front_with_links(&[("app", "cloud-app"), ("wiki", "elsewhere")]);
+    stop(&names, container("cloud-app", &["cloud"], &["app"]));
+    stop(&names, container("elsewhere", &["unrelated"], &[]));
+
+    for (name, expected) in [("app", NO_SUCH_NAME), ("app.cloud", NO_SUCH_NAME), ("app.proxy", None), ("wiki", None)] {
+        assert_eq!(names.resolve_link(FRONT, &query(name)), expected, "{name}");
+    }
+
+    names.describe(container("cloud-app", &["cloud"], &["app"]));
+    assert_eq!(names.resolve_link(FRONT, &query("app")), Some(vec![LOCAL_ADDRESS.parse().unwrap()]));
+}
+
+#[test]
+fn a_target_that_is_being_replaced_counts_while_a_link_to_it_is_left() {
+    let renamed = EngineContainer { name: "old".to_owned(), ..container("cloud-app", &["cloud"], &[]) };
+    for after in [None, Some(renamed), Some(container("cloud-app", &[], &[]))] {
+        let names = front_with_links(&[("app", "cloud-app")]);
+        let front = EngineContainer::clone(&names.described.borrow().by_id["front"]);
+        stop(&names, container("cloud-app", &["cloud"], &[]));
+
+        names.update_link_target("cloud-app", after.clone());
+        assert_eq!(names.resolve_link(FRONT, &query("app")), NO_SUCH_NAME, "{after:?}");
+
+        stop(&names, front.clone());
+        names.describe(front);
+        assert_eq!(names.resolve_link(FRONT, &query("app")), None, "{after:?}");
+    }
+}
+
+#[test]
+fn a_stopped_target_still_counts_after_a_restart_of_dockerd() {
+    let names = front_with_links(&[("app", "cloud-app")]);
+    let front = EngineContainer::clone(&names.described.borrow().by_id["front"]);
+    stop(&names, container("cloud-app", &["cloud"], &[]));
+
+    names.clear();
+    names.describe(front);
+    assert_eq!(names.resolve_link(FRONT, &query("app")), NO_SUCH_NAME);
+}
+
+#[test]
+fn a_stopped_target_hides_no_service_no_replica_and_no_network_without_the_link() {
+    let names = front_with_links(&[("web", "backend"), ("app", "shop-app-2"), ("app-1", "shop-app-2")]);
+    stop(&names, EngineContainer { service: Some("web".to_owned()), ..container("backend", &["proxy"], &[]) });
+    stop(&names, replica("shop", "app", 2, &["proxy"], &["app"]));
+    names.describe(replica("shop", "app", 1, &["proxy"], &["app"]));
+    for (name, expected) in [("web", None), ("app", Some(vec![IpAddr::from([10, 0, 0, 1])])), ("app-1", None)] {
+        assert_eq!(names.resolve_link(FRONT, &query(name)), expected, "{name}");
+    }
+
+    // `backend` has an `app` too, and no link.
+    let names = linked_on(&["frontend", "backend"], 1, 1);
+    stop(&names, container("shop-app-1", &["frontend"], &[]));
     assert_eq!(names.resolve_link(FRONT, &query("app")), None);
 }
 

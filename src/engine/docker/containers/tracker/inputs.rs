@@ -74,9 +74,7 @@ impl ContainerTracker {
 
         self.store.is_outdated |= record.stored.to_stored(id) != StoredLabels::default();
         self.has_changed = true;
-        if record.runs() || record.is_changed {
-            self.actions.push(TrackerAction::UpdateResolver(vec![id.clone()]));
-        }
+        self.actions.push(TrackerAction::UpdateResolver(vec![id.clone()]));
         self.stop_awaiting(id, now);
     }
 
