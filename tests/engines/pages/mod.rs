@@ -6,6 +6,7 @@
 mod compose;
 mod containerd;
 mod docker;
+mod docker_in_jobs;
 mod in_container;
 mod lxc;
 mod machines;
@@ -26,10 +27,11 @@ use support::engines::{self, COMPOSE, Docker, Host, Underlay};
 use crate::swarm::eventually;
 
 /// The pages with blocks that only the tests here run.
-const PAGES: [&str; 12] = [
+const PAGES: [&str; 13] = [
     "README.md",
     "docs/engines/cni.md",
     "docs/engines/compose.md",
+    "docs/engines/docker-in-jobs.md",
     "docs/engines/docker-migration.md",
     "docs/engines/docker.md",
     "docs/engines/lxc.md",
