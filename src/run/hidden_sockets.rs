@@ -29,7 +29,7 @@ pub(super) fn hide(sockets: &[PathBuf], kept: &[PathBuf]) -> anyhow::Result<()> 
 }
 
 /// The paths that still lead to a socket, and to no kept one: those stay open under all their paths.
-fn without_kept<'a>(sockets: &'a [PathBuf], kept: &[PathBuf]) -> impl Iterator<Item = &'a PathBuf> {
+pub(super) fn without_kept<'a>(sockets: &'a [PathBuf], kept: &[PathBuf]) -> impl Iterator<Item = &'a PathBuf> {
     let kept: Vec<_> = kept.iter().filter_map(|path| socket_at(path)).map(|it| (it.dev(), it.ino())).collect();
     sockets.iter().filter(move |path| socket_at(path).is_some_and(|it| !kept.contains(&(it.dev(), it.ino()))))
 }

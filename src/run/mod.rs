@@ -28,6 +28,7 @@
 //! | `follower`, `endpoint`, `localhost_watch` | collects refusals: from the daemon, and at the command's localhost |
 //! | `verdict` | which refusals fail a job |
 //! | `advice`, `summary`, `learning` | the option for each refusal; the summary; `--learn` |
+//! | `engine_client` | the summary's line for `docker` and the like, whose socket is hidden |
 //! | `refusal_log`, `output_file` | `--log`; writes where the command can put links |
 //! | `background` | starts their threads |
 
@@ -39,6 +40,7 @@ mod capabilities;
 mod child;
 mod drain;
 mod endpoint;
+mod engine_client;
 mod follower;
 mod hidden_directories;
 mod hidden_sockets;
@@ -240,9 +242,13 @@ impl RunArgs {
             // Detach at once. If this fails, the host's daemon does it a second after this process has ended.
             _ = client.detach_exited(&endpoint.id);
         }
+        // `docker run` has the statuses 126 and 127 too.
+        if status.code().is_some_and(|code| code != 0) {
+            self.print_hidden_engine(&state_directory);
+        }
         // A signal is no failure of the command's own, and a program that cannot start has missed no socket.
         if status.code().is_some_and(|code| ![0, PROGRAM_UNUSABLE, PROGRAM_NOT_FOUND].contains(&code)) {
-            self.print_hidden_sockets(&state_directory);
+            summary::print(&hidden_sockets::advice(surveyed_sockets(&state_directory), &self.keep_socket));
             summary::print(&command_net.proxy_password_advice());
         }
         if let Some(file) = learned_file {
@@ -267,11 +273,10 @@ impl RunArgs {
         ExitStatus::from_raw(libc::W_EXITCODE(code, 0))
     }
 
-    /// This is only advice, so its failure must not replace the command's status.
-    fn print_hidden_sockets(&self, state_directory: &Path) {
-        let Ok(survey) = HostSurvey::load(state_directory) else { return };
-        let sockets = survey.sockets.into_iter().map(Into::into).collect();
-        summary::print(&hidden_sockets::advice(sockets, &self.keep_socket));
+    fn print_hidden_engine(&self, state_directory: &Path) {
+        let Some(program) = self.command.first() else { return };
+        let advice = engine_client::advice(program, &surveyed_sockets(state_directory), &self.keep_socket);
+        summary::print(advice.as_slice());
     }
 
     /// The options by which the command's init confines it.
@@ -357,6 +362,13 @@ impl RunArgs {
 
         Ok([egress_rules(Action::Allow, &allowed), egress_rules(Action::Deny, &self.deny)].concat())
     }
+}
+
+/// The sockets that were found on the host. They only serve advice, so an error must not replace the
+/// command's status.
+fn surveyed_sockets(state_directory: &Path) -> Vec<PathBuf> {
+    let Ok(survey) = HostSurvey::load(state_directory) else { return Vec::new() };
+    survey.sockets.into_iter().map(Into::into).collect()
 }
 
 fn egress_rules(action: Action, lists: &[String]) -> Vec<RuleSpec> {
