@@ -19,7 +19,7 @@ use vxmesh_controlplane::tables::Protocol;
 static VIEW: LazyLock<DnsView> = LazyLock::new(|| {
     let addresses: Vec<IpAddr> = (0..100).map(|n| IpAddr::from([10, 1, 0, n])).collect();
     let both = [addresses[2], IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, 2])];
-    let aliases = ["api".to_owned(), "many".to_owned(), "a.b".to_owned()];
+    let aliases = ["api".to_owned(), "many".to_owned(), "c.d".to_owned()];
     let zone = DnsZone::new(
         "web",
         false,

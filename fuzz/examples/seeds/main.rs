@@ -168,6 +168,13 @@ fn names() -> io::Result<()> {
         let opt = [0, 0, 41, 4, 208, 0, 0, 128, 0, 0, 0];
         seed("names", name, &[&[0], &header[..], &name_and_type, &opt].concat())?;
     }
+
+    // For the TXT records of an alias with a dot: a query with a cookie, and NXDOMAIN from outside.
+    let question = b"\x01c\x01d\0\0\x10\0\x01";
+    let opt = b"\0\0\x29\x04\xd0\0\0\0\0\0\x0c\0\x0a\0\x08cccccccc";
+    for (name, flags) in [("cookie", [1, 0]), ("denial", [0x81, 0x83])] {
+        seed("names", name, &[&[0, 0, 7][..], &flags, &[0, 1, 0, 0, 0, 0, 0, 1], question, opt].concat())?;
+    }
     Ok(())
 }
 
