@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::EngineContainer;
+use super::container::EngineContainer;
 
 /// The containers that this host has or had, without their addresses.
 #[derive(Debug, Default)]

@@ -5,6 +5,7 @@
 //! first: it sends the names that it lacks upstream. So it gets only the names that dockerd has listed on a network
 //! that comes before all of ours with that name.
 
+mod container;
 mod link_targets;
 mod links;
 #[cfg(test)]
@@ -22,46 +23,11 @@ use vxmesh_controlplane::dns::{DnsZone, name_in_address_query};
 use vxmesh_controlplane::node::{NamespaceId, NodeState};
 use vxmesh_controlplane::tables::Id;
 
+pub(crate) use self::container::{ComposeService, EngineContainer, JoinedNetwork};
 use self::link_targets::LinkTargets;
 
 /// How long a query waits for a dockerd that is silent. musl asks again after 2.5 s.
 pub(super) const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A container, as dockerd describes it.
-#[derive(Clone, Debug)]
-pub(crate) struct EngineContainer {
-    pub(crate) id: String,
-    pub(crate) name: String,
-    /// The name of the service of which it is a backend.
-    pub(crate) service: Option<String>,
-    pub(crate) compose_service: Option<ComposeService>,
-    /// In the order of Docker's resolver.
-    pub(crate) networks: Vec<JoinedNetwork>,
-}
-
-/// A service of a Compose file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ComposeService {
-    pub(crate) project: String,
-    pub(crate) name: String,
-}
-
-/// A container's place on one network, of any driver.
-#[derive(Clone, Debug)]
-pub(crate) struct JoinedNetwork {
-    /// Docker's id of the network.
-    pub(crate) id: String,
-    pub(crate) name: String,
-    pub(crate) endpoint: Id,
-    pub(crate) is_ours: bool,
-    /// The container's names that only Docker's resolver knows, in lower case. Empty on a network of ours.
-    pub(crate) dns_names: Vec<String>,
-    /// Also on a network of ours.
-    pub(crate) aliases: Vec<String>,
-    pub(crate) addresses: Vec<IpAddr>,
-    /// The names of the links' targets, by their alias. Both are in lower case.
-    pub(crate) links: BTreeMap<String, BTreeSet<String>>,
-}
 
 /// A container that has a name on one of Docker's own networks.
 #[derive(Clone, Debug)]
