@@ -12,8 +12,9 @@ use vxmesh_controlplane::node::NeighbourEffect;
 pub(crate) struct JoinFacts {
     /// Replies to the clients of a Swarm service would leave through the bridge.
     pub(crate) is_swarm_network: bool,
-    /// The kernel has no bridges, or dockerd's configuration disables them.
-    pub(crate) host_lacks_docker0: bool,
+    /// dockerd's configuration disables them, or the kernel lacks bridge, veth or NAT. Without NAT, `docker0` can
+    /// exist, but leads nowhere.
+    pub(crate) host_lacks_bridges: bool,
     /// The network has the subnet of this host's `docker_gwbridge`, as one from another host can.
     pub(crate) overlaps_bridge: bool,
     /// Anywhere in the cluster. The container's labels are not known yet, so such a rule may be for it.
@@ -51,7 +52,7 @@ impl JoinFacts {
         if self.container_has_settings || self.network_has_rules || self.some_rule_selects_by_label {
             return BridgeDecision::WithheldForSettings;
         }
-        if self.is_swarm_network || self.host_lacks_docker0 || self.overlaps_bridge || self.outranks_macvlan {
+        if self.is_swarm_network || self.host_lacks_bridges || self.overlaps_bridge || self.outranks_macvlan {
             return BridgeDecision::Unavailable;
         }
 
@@ -129,7 +130,7 @@ mod tests {
                 runs,
             ),
             ("it is also on a macvlan network", JoinFacts { outranks_macvlan: true, ..alone }, Unavailable, runs),
-            ("the host has no docker0", JoinFacts { host_lacks_docker0: true, ..alone }, Unavailable, runs),
+            ("the host has no docker0", JoinFacts { host_lacks_bridges: true, ..alone }, Unavailable, runs),
             ("the network is Swarm's", JoinFacts { is_swarm_network: true, ..unidentified }, Unavailable, waits),
         ] {
             assert_eq!((facts.decide_bridge(), facts.must_await_labels()), (decision, awaits_labels), "{case}");

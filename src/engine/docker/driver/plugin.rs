@@ -30,6 +30,7 @@ use crate::engine::docker::paths::root_of_dockerd;
 use crate::engine::docker::state::{DockerDriver, provide_network};
 use crate::host::Error;
 use crate::host::error::failed;
+use crate::host::inspect::bridging;
 use crate::host::thread_pools::blocking;
 
 /// How long CreateNetwork waits for gossip to bring a network from the Swarm leader.
@@ -279,7 +280,7 @@ impl DockerDriver {
     ) -> Result<JoinFacts, Error> {
         let mut facts = JoinFacts {
             is_swarm_network: scope == DriverScope::Swarm,
-            host_lacks_docker0: !self.control.has_interface(DOCKER_BRIDGE),
+            host_lacks_bridges: !self.control.has_interface(DOCKER_BRIDGE) || bridging::missing_part().is_some(),
             some_rule_selects_by_label: self.control.has_label_rules(),
             network_has_rules: self.control.network_has_rules(&network.id),
             container_has_settings: !interface.settings.is_empty() || self.control.must_avoid_engine_bridge(sandbox),
@@ -290,7 +291,7 @@ impl DockerDriver {
         }
 
         // Also without the bridge, the neighbours decide whether the container waits for its labels.
-        let docker_offers_bridge = !facts.is_swarm_network && !facts.host_lacks_docker0;
+        let docker_offers_bridge = !facts.is_swarm_network && !facts.host_lacks_bridges;
         facts.some_candidate_has_settings = self.control.awaits_description(&network.id)
             || self.expects_restricted_container(docker_id, &network.name, docker_offers_bridge);
         if facts.container_has_settings || facts.network_has_rules || facts.is_swarm_network {
