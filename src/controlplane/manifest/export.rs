@@ -41,7 +41,7 @@ impl LeftOut {
 }
 
 fn export_networks(tables: &Tables, manifest: &mut Manifest, left_out: &mut LeftOut) {
-    for network in tables.networks().filter(|network| !network.is_placeholder()) {
+    for network in tables.networks().filter(|network| !network.belongs_to_one_dockerd()) {
         if network.allocator == AddressAllocator::Engine {
             left_out.of_swarm.push(format!("network {}", network.name));
         } else if manifest.networks.contains_key(&network.name) {

@@ -175,7 +175,7 @@ fn is_new(subject: &str, before: &Manifest) -> bool {
 }
 
 fn is_pruned(request: &ManifestRequest, network: &NetworkRecord) -> bool {
-    let is_own = network.allocator == AddressAllocator::Vxmesh && !network.is_placeholder();
+    let is_own = network.allocator == AddressAllocator::Vxmesh && !network.belongs_to_one_dockerd();
     request.prune && is_own && !is_among(request.manifest.networks.keys(), &network.name)
 }
 

@@ -61,9 +61,9 @@ pub(super) fn is_exported(tables: &Tables, subject: &Subject) -> bool {
     match subject {
         Subject::Endpoint(_) => false,
         Subject::Service(id) => tables.get_service(id).is_some_and(|service| !services::is_of_swarm(tables, service)),
-        Subject::Network(id) => {
-            tables.get_network(id).is_some_and(|n| n.allocator == AddressAllocator::Vxmesh && !n.is_placeholder())
-        }
+        Subject::Network(id) => tables
+            .get_network(id)
+            .is_some_and(|n| n.allocator == AddressAllocator::Vxmesh && !n.belongs_to_one_dockerd()),
         Subject::Label(..) => true,
     }
 }

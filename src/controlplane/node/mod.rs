@@ -16,6 +16,7 @@
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
 //! | `availability` | drained nodes |
 //! | `swarms` | which swarm of Docker has a network, and which nodes manage it |
+//! | `stand_ins` | the names and hosts of the networks that stand in for Docker's bridges |
 //! | `scratch` | a copy of the records, on which commands are tried |
 //! | `departure` | leaving the cluster |
 //! | `networks`, `endpoints`, `services`, `rules` | the commands |
@@ -76,6 +77,7 @@ mod rules;
 mod scratch;
 mod service_edits;
 mod services;
+mod stand_ins;
 mod swarms;
 #[cfg(test)]
 mod tests;

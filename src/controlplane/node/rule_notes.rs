@@ -39,7 +39,7 @@ impl NodeState {
             if matches!(peer, Peer::Label(..)) {
                 labels.insert(target);
             }
-            if peer.is_named() && names.get_or_insert_with(|| self.tables.peer_names()).is_unknown(peer) {
+            if peer.is_named() && names.get_or_insert_with(|| self.peer_names()).is_unknown(peer) {
                 unknown.insert(Peer::to_string(peer));
             }
         }

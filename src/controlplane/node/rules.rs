@@ -31,9 +31,9 @@ impl NodeState {
         for RuleSpec { action, direction, target, dry_run, .. } in specs {
             for written in parse_rule_targets(*action, target).map_err(Refusal::Invalid)? {
                 let target = match written.target.peer {
-                    Peer::Name(_) | Peer::Domain(_) => names
-                        .get_or_insert_with(|| self.tables.peer_names().with(new_names))
-                        .resolve(*direction, written),
+                    Peer::Name(_) | Peer::Domain(_) => {
+                        names.get_or_insert_with(|| self.peer_names().with(new_names)).resolve(*direction, written)
+                    }
                     _ => written.target,
                 };
                 let rule = Rule { action: *action, direction: *direction, target, dry_run: *dry_run };

@@ -29,7 +29,7 @@ impl Tables {
     pub fn lookup_order(&self, network: &NetworkRecord, is_of_engine: bool) -> impl Ord + use<> {
         let role = self.zone_role(network);
         let in_engine = role.order_in_engine(network.internal).filter(|_| is_of_engine);
-        (role == ZoneRole::Ingress, in_engine, network.name.to_ascii_lowercase())
+        (role == ZoneRole::Ingress, in_engine, network.zone_name().to_ascii_lowercase())
     }
 
     /// Whether a network's zone has the names of a service and its endpoints. The names in an ingress zone are hidden

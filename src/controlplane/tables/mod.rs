@@ -83,6 +83,7 @@ pub use limits::check_list_lengths;
 pub use name::{MAX_NAME_LEN, check_ifname, check_name, check_node_name};
 pub use network::{
     AddressAllocator, COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL, NetworkRecord, NewNetwork, PLACEHOLDER_LABEL,
+    STAND_IN_LABEL,
 };
 pub(crate) use network::{FIRST_VNI, MAX_NETWORK_SUBNETS};
 pub use network_option::{NetworkOption, check_options, parse_switch};

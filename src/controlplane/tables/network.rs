@@ -12,6 +12,7 @@ use vxmesh_datapath::wire::frame;
 use vxmesh_datapath::wire::mac::Mac;
 use vxmesh_datapath::wire::vxlan::Vni;
 
+use super::name::check_name;
 use super::{Id, NetworkOption};
 
 /// The lowest VNI that is chosen, as in Docker.
@@ -23,6 +24,8 @@ pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
 pub const COMPOSE_HASH_LABEL: &str = "com.docker.compose.config-hash";
 /// The label of a placeholder. Its value names the network that is used instead.
 pub const PLACEHOLDER_LABEL: &str = "vxmesh.placeholder-for";
+/// The label of a stand-in: a network that one host's Docker has in place of a bridge. Its value is Docker's name.
+pub const STAND_IN_LABEL: &str = "vxmesh.stand-in-for";
 
 /// The IPAM that allocates the addresses of a network's endpoints.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +67,27 @@ impl NetworkRecord {
     /// and yet that dockerd needs it to start containers.
     pub fn is_placeholder(&self) -> bool {
         self.labels.contains_key(PLACEHOLDER_LABEL)
+    }
+
+    /// Whether one host's Docker has the network in place of a bridge.
+    pub fn is_stand_in(&self) -> bool {
+        self.labels.contains_key(STAND_IN_LABEL)
+    }
+
+    /// Whether the record comes and goes with a network of one dockerd. `prune`, `apply` and `export` leave it alone.
+    pub fn belongs_to_one_dockerd(&self) -> bool {
+        self.is_placeholder() || self.is_stand_in()
+    }
+
+    /// The name that the network's containers know, as in `db.shop_default`. Several stand-ins can have the same.
+    pub fn zone_name(&self) -> &str {
+        // Docker allows names that DNS cannot carry.
+        self.labels.get(STAND_IN_LABEL).filter(|name| check_name("a network", name).is_ok()).unwrap_or(&self.name)
+    }
+
+    /// The names by which a rule can refer to the network's containers. Only those of a stand-in differ.
+    pub(super) fn names_in_rules(&self) -> [&str; 2] {
+        [&self.name, self.zone_name()]
     }
 
     /// The pool that an address lies in.

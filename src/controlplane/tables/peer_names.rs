@@ -34,6 +34,12 @@ impl PeerNames {
         self
     }
 
+    /// Adds further names of networks.
+    pub(crate) fn with_networks<'a>(mut self, names: impl Iterator<Item = &'a str>) -> PeerNames {
+        self.networks.extend(names.map(str::to_ascii_lowercase));
+        self
+    }
+
     /// What a target means at present.
     pub fn resolve(&self, direction: Direction, WrittenTarget { target, has_kind }: WrittenTarget) -> Target {
         let is_host_a_name = self.names.contains(HOST_WORD) || self.networks.contains(HOST_WORD);

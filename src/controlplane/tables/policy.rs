@@ -413,7 +413,9 @@ impl Neighborhood for RecordedNeighborhood<'_> {
             }
         }
         if is_link_local || self.network.pool_of(ip).is_some() {
-            visit(PeerTag::network(seed, &self.network.name));
+            for name in self.network.names_in_rules() {
+                visit(PeerTag::network(seed, name));
+            }
         }
     }
 

@@ -111,7 +111,7 @@ impl Tables {
             }
         }
 
-        let network = PeerTag::network(seed, &self.networks.get(id)?.name);
+        let network = self.networks.get(id)?.names_in_rules().map(|name| PeerTag::network(seed, name));
         Some(NetworkTags { network, endpoints: cache.endpoints.clone(), services, vips })
     }
 }

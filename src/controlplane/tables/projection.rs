@@ -178,7 +178,10 @@ impl Tables {
             let named = ZoneEndpoint { name: &e.name, aliases: &e.aliases, addresses: &e.addresses };
             endpoints.remove(self.host_state(e), rank(e), named);
         }
-        Some(DnsZone::join(&network.name, network.internal, endpoints, &services).with_role(self.zone_role(network)))
+        Some(
+            DnsZone::join(network.zone_name(), network.internal, endpoints, &services)
+                .with_role(self.zone_role(network)),
+        )
     }
 
     /// The networks for the plan, one for each VNI, because the data plane identifies networks by VNI. An encrypted

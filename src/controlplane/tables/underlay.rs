@@ -6,7 +6,7 @@ use vxmesh_datapath::wire::{frame, sealed, vxlan};
 
 use super::network::smallest_mtu;
 use super::network_option::{NetworkOption, parse_mtu};
-use super::{AddressAllocator, NetworkRecord, NewNetwork, Refusal};
+use super::{AddressAllocator, NetworkRecord, NewNetwork, Refusal, STAND_IN_LABEL};
 
 /// This host's VTEP address and underlay MTU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,8 +57,10 @@ impl LocalUnderlay {
         let largest = self.largest_mtu(new.encrypted(), ipv6);
 
         // If the container engine (Docker) manages the network, it has already told its user that the network exists.
-        // So an MTU that is too large falls back to the default instead of failing.
-        let mtu = given_mtu(new)?.filter(|mtu| *mtu <= largest || new.allocator != AddressAllocator::Engine);
+        // So an MTU that is too large falls back to the default instead of failing. So does that of a stand-in: a file
+        // that was written for a bridge often has the underlay's own MTU.
+        let may_fall_back = new.allocator == AddressAllocator::Engine || new.labels.contains_key(STAND_IN_LABEL);
+        let mtu = given_mtu(new)?.filter(|mtu| *mtu <= largest || !may_fall_back);
 
         let family = if ipv6 { "IPv6" } else { "IPv4" };
         let tunnel = if new.encrypted() { "the encrypted tunnel" } else { "the tunnel" };

@@ -93,7 +93,7 @@ impl Tables {
             running_state,
             ports: service.published.iter().map(|port| (port.target, port.protocol)).collect(),
         };
-        DnsZone::new(&network.name, network.internal, [], [named])
+        DnsZone::new(network.zone_name(), network.internal, [], [named])
     }
 
     /// The chosen ones of a service's endpoints.

@@ -15,6 +15,16 @@ impl Tables {
             check_not_localhost(alias)?;
         }
 
+        // It would keep `docker compose down` from removing the network, and the next `up` from creating it.
+        if let Some(network) = service.networks.iter().filter_map(|id| self.get_network(id)).find(|it| it.is_stand_in())
+        {
+            return Err(Refusal::Conflict(format!(
+                "network {} stands in for a bridge of Docker, so it cannot have services: create a network with \
+                 `vxmesh network create`, and use it as an external one",
+                network.name
+            )));
+        }
+
         let others = self.services_sharing_names(service);
         if let Some(other) = others.iter().find(|other| other.name.eq_ignore_ascii_case(&service.name)) {
             return Err(Refusal::Conflict(format!(

@@ -220,7 +220,7 @@ fn rules_for_written_targets<'a>(
     change: &api::PolicyChange,
 ) -> Result<Vec<SubjectRule<'a>>, Refusal> {
     let by_target = rules_by_target(by_id);
-    let names = node.tables.peer_names();
+    let names = node.peer_names();
     let mut found = Vec::new();
     for written in targets {
         // With a kind, as in `service:db`, the target must match exactly. Without one, its spelling is enough.

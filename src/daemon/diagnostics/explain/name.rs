@@ -123,7 +123,8 @@ pub(super) fn endpoints_named<'a>(
 /// Whether `bare` is `name` or one of its aliases, alone or as `NAME.NETWORK`.
 fn stands_for(bare: &str, name: &str, aliases: &[String], network: &NetworkRecord) -> bool {
     let mut names = [name].into_iter().chain(aliases.iter().map(String::as_str));
-    names.any(|name| name.eq_ignore_ascii_case(bare) || format!("{name}.{}", network.name).eq_ignore_ascii_case(bare))
+    let zone = network.zone_name();
+    names.any(|name| name.eq_ignore_ascii_case(bare) || format!("{name}.{zone}").eq_ignore_ascii_case(bare))
 }
 
 /// Fails the `policy` step for a name that the container may not look up: a rule denies it, or none allows it.

@@ -156,7 +156,9 @@ impl Neighborhood for PlannedNeighborhood<'_> {
             visit(*tag);
         }
         if endpoint.is_some() || self.network.subnet_of(ip).is_some() {
-            visit(tags.network);
+            for tag in tags.network {
+                visit(tag);
+            }
         }
     }
 

@@ -25,7 +25,8 @@ pub struct PlannedPolicy {
 /// The tags of all that is on one network.
 #[derive(Debug)]
 pub struct NetworkTags {
-    pub network: PeerTag,
+    /// Of its name in the cluster, and of the one that its containers know, which is mostly the same.
+    pub network: [PeerTag; 2],
     /// By MAC and not by address, which `--allow-address` moves between endpoints without a new plan.
     pub endpoints: RankedMap<Mac, Arc<EndpointTags>>,
     /// By the service's id.
