@@ -14,6 +14,8 @@ use vxmesh_controlplane::tables::{Id, SWARM_SERVICE_ID_SUFFIX};
 pub const SWARM_DRIVER: &str = "vxmesh:swarm";
 /// The name of the network driver and of the IPAM driver without Swarm.
 pub(super) const STANDALONE_DRIVER: &str = "vxmesh";
+/// Docker's default network driver.
+pub(super) const BRIDGE_DRIVER: &str = "bridge";
 
 /// Makes a type for one kind of Docker's ids, which can be read as its text.
 macro_rules! docker_id {

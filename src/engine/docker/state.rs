@@ -54,7 +54,8 @@ pub(super) struct DockerDriver {
 pub(super) struct DockerDriverState {
     /// Our ids of networks, by Docker's.
     pub(super) networks: BTreeMap<DockerNetworkId, Id>,
-    /// How this host's user has last described the networks whose records do not tell: adopted and unnamed ones.
+    /// How this host's user has last described the networks whose records do not tell: adopted and unnamed ones,
+    /// and stand-ins.
     pub(super) network_settings: BTreeMap<Id, NetworkSettings>,
     /// Whether each network of any driver is internal, as dockerd has last listed them.
     pub(super) is_internal: BTreeMap<DockerNetworkId, bool>,
@@ -215,6 +216,11 @@ impl DockerDriver {
         known.retain(|id, _| !removed.contains(id));
         known.insert(id, settings);
         Ok(())
+    }
+
+    /// The name that this host's Docker has for a network of the cluster, as far as that is known.
+    pub(super) fn name_in_docker(&self, network: &NetworkRecord) -> String {
+        self.known().network_settings.get(&network.id).map_or(&network.name, |settings| &settings.name).clone()
     }
 
     pub(super) fn forget_network(&self, docker_id: &DockerNetworkId) -> Result<(), Error> {

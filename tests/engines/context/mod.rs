@@ -3,6 +3,7 @@
 mod compare;
 mod long;
 mod routes;
+mod stand_ins;
 mod transfer;
 
 use std::io::{Read, Write};

@@ -109,8 +109,8 @@ impl DockerDriver {
 
     /// Whether one of a container's `networks`, as dockerd lists them, may be this network of the cluster.
     fn may_be_among(&self, network: &NetworkRecord, networks: &BTreeSet<String>) -> bool {
+        let name = &self.name_in_docker(network);
         let known = self.known();
-        let name = known.network_settings.get(&network.id).map_or(&network.name, |settings| &settings.name);
         // A network that this dockerd has just created may have any name: the cluster learns it a moment later.
         let may_have_any_name = is_provisional(name) && !networks.is_empty();
         let mut docker_ids = known.networks.iter().filter(|(_, id)| **id == network.id);

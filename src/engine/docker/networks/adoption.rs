@@ -180,6 +180,10 @@ impl DockerDriver {
     /// has none. Fails if the container would land on a stranger's network, or escape rules. Blocks.
     pub(crate) fn network_for_container(&self, docker_id: &DockerNetworkId) -> Result<Option<NetworkRecord>, Error> {
         let network = match self.binding(docker_id) {
+            // A namesake in the cluster is a stranger to it, as to a bridge.
+            NetworkBinding::Named(record) if record.is_stand_in() => {
+                return Ok(Some(NetworkRecord { name: self.name_in_docker(&record), ..record }));
+            }
             NetworkBinding::Named(record) => Some(record),
             NetworkBinding::Removed => None,
             NetworkBinding::Unnamed(own) => match self.name_while_dockerd_starts(&own.id) {
@@ -281,7 +285,7 @@ impl DockerDriver {
     }
 
     fn adoptable_networks(&self) -> impl Iterator<Item = NetworkRecord> {
-        let all = self.control.all_networks().into_iter();
+        let all = self.control.all_networks().into_iter().filter(|network| !network.is_stand_in());
         all.filter(|network| network.allocator == AddressAllocator::Vxmesh && !is_provisional(&network.name))
     }
 

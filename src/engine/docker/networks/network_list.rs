@@ -19,7 +19,7 @@ use crate::engine::containers::nullable;
 use crate::engine::docker::api::{DockerApi, DockerApiError};
 use crate::engine::docker::driver::messages::DriverNetworkRequest;
 use crate::engine::docker::driver::pending_pools::PendingPools;
-use crate::engine::docker::ids::{DockerNetworkId, STANDALONE_DRIVER, SWARM_DRIVER};
+use crate::engine::docker::ids::{BRIDGE_DRIVER, DockerNetworkId, STANDALONE_DRIVER, SWARM_DRIVER};
 
 /// Docker's networks of this driver: `{"driver":["vxmesh"]}`.
 const OWN_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22vxmesh%22%5D%7D";
@@ -62,7 +62,7 @@ pub(crate) async fn list_networks(api: &DockerApi) -> Result<Vec<NetworkListItem
 /// problems of their own.
 pub(crate) async fn driver_of_namesake(api: &DockerApi, name: &str) -> Result<Option<String>, DockerApiError> {
     let listed: Vec<NetworkListItem> = api.get("/networks").await?;
-    let mut drivers = listed.into_iter().filter(|network| network.name == name).map(|network| network.driver);
+    let mut drivers = listed.into_iter().filter(|network| network.name == name).map(NetworkListItem::acting_driver);
     // Swarm lists no driver for a network that it has not allocated yet.
     Ok(drivers.find(|driver| !["", STANDALONE_DRIVER, SWARM_DRIVER].contains(&driver.as_str())))
 }
@@ -101,6 +101,11 @@ impl NetworkListItem {
             options: self.options.clone(),
             subnets: record.map_or_else(|| self.subnets(), named_subnets),
         }
+    }
+
+    /// The network's driver, or for a stand-in the one that it replaces.
+    fn acting_driver(self) -> String {
+        if self.options.contains_key(options::STAND_IN_OPTION) { BRIDGE_DRIVER.to_owned() } else { self.driver }
     }
 
     pub(crate) fn subnets(&self) -> Vec<IpNet> {

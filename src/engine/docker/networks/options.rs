@@ -16,6 +16,10 @@ const VXLANID_LIST: &str = "com.docker.network.driver.overlay.vxlanid_list";
 /// The option that carries the reason why the cluster has refused a network. Swarm prints no driver errors, but
 /// distributes a driver's options to all hosts.
 pub(crate) const REFUSED_OPTION: &str = "vxmesh.refused";
+/// The context gives this option to a stand-in for a bridge. Its value is the network's name.
+pub(crate) const STAND_IN_OPTION: &str = "vxmesh.stand-in-for";
+/// The Compose project of a stand-in, if it has one.
+pub(crate) const STAND_IN_PROJECT_OPTION: &str = "vxmesh.stand-in-project";
 
 /// The prefix of the options of Docker's bridge driver, which Compose files that were written for one host have.
 const BRIDGE_OPTION_PREFIX: &str = "com.docker.network.bridge.";

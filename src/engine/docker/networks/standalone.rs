@@ -1,5 +1,6 @@
 //! Reconciles the networks that were made without Swarm with dockerd, in a swarm too. One that is created on any host
-//! appears in every host's Docker, and disappears there when the cluster removes it.
+//! appears in every host's Docker, and disappears there when the cluster removes it. The exceptions are
+//! [stand-ins](super::stand_ins) for bridges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -121,8 +122,25 @@ impl DockerDriver {
             }
         }
 
+        let network = match new.options().get(options::STAND_IN_OPTION) {
+            Some(name) => Some(self.create_stand_in(name, new).map_err(refusal_of_bridge)?),
+            None => self.create_unnamed_network(new)?,
+        };
+        let Some(network) = network else { return Ok(None) };
+
+        // In Docker, each subnet can have a range.
+        self.control.revise_network(&network.id, |record| {
+            for pool in &mut record.pools {
+                pool.range = pending.get(&pool.net).and_then(|pending| pending.range);
+            }
+        })?;
+        Ok(Some(network))
+    }
+
+    /// Creates a record with a provisional name and the subnets that it does not borrow, if there are any.
+    fn create_unnamed_network(&self, new: &messages::DriverNetworkRequest) -> Result<Option<NetworkRecord>, Error> {
         let mut record = new.request(provisional(&new.id), AddressAllocator::Vxmesh);
-        let named = record.subnets.iter().filter(|net| pending.get(*net).is_none_or(|pending| pending.is_named));
+        let named = record.subnets.iter().filter(|net| self.pending_pools.get(**net).is_none_or(|pool| pool.is_named));
         let named: Vec<IpNet> = named.copied().collect();
         if !named.is_empty() {
             let texts: Vec<String> = named.iter().map(IpNet::to_string).collect();
@@ -137,15 +155,7 @@ impl DockerDriver {
                 return Ok(None);
             }
         }
-        let network = provide_network(&self.control, &new.id, record)?;
-
-        // In Docker, each subnet can have a range.
-        self.control.revise_network(&network.id, |record| {
-            for pool in &mut record.pools {
-                pool.range = pending.get(&pool.net).and_then(|pending| pending.range);
-            }
-        })?;
-        Ok(Some(network))
+        provide_network(&self.control, &new.id, record).map(Some)
     }
 
     /// DeleteNetwork: removes the network on all hosts, if this Docker has created it. Other networks stay in the
@@ -190,6 +200,7 @@ impl DockerDriver {
 
         let in_docker = self.review_docker_networks(listed.clone()).await;
         self.remember_unnamed_networks(listed).await;
+        self.remove_abandoned_stand_ins(&in_docker, listed_at).await;
         self.create_missing_networks(&in_docker, listed_at, declined).await
     }
 
@@ -224,6 +235,11 @@ impl DockerDriver {
         let mut unnamed = Vec::new();
         for of_docker in listed {
             let id = match self.binding(&of_docker.id) {
+                // Its name in Docker means nothing in the cluster.
+                NetworkBinding::Named(record) if record.is_stand_in() => {
+                    in_docker.insert(record.id);
+                    continue;
+                }
                 NetworkBinding::Named(record) | NetworkBinding::Unnamed(record) => record.id,
                 NetworkBinding::Borrowing(own) => {
                     if let Some((older, difference)) = self.differing_namesake(&of_docker, own.as_ref()) {
@@ -368,7 +384,7 @@ impl DockerDriver {
     ) -> Result<(), DockerApiError> {
         for network in self.control.all_networks() {
             let is_standalone = network.allocator == AddressAllocator::Vxmesh;
-            if !is_standalone || in_docker.contains(&network.id) {
+            if !is_standalone || network.is_stand_in() || in_docker.contains(&network.id) {
                 continue;
             }
             // A refused network is tried again after the backoff, or as soon as its record changes.
@@ -460,6 +476,11 @@ impl DockerDriver {
         let body = creation_request(network).to_string().into();
         self.api.ask(Method::POST, "/networks/create", "application/json", body).await.map(drop)
     }
+}
+
+/// Tells a user who has asked for a bridge why vxmesh answers.
+fn refusal_of_bridge(why: Error) -> Error {
+    Error::invalid(format!("this host's kernel cannot run Docker's bridges, so vxmesh stands in for them: {why}"))
 }
 
 fn network_differs(newer: &NetworkListItem, older: &NetworkRecord, difference: &str) -> ActiveProblem {

@@ -3,6 +3,7 @@
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
+use hyper::http::response;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use serde_json::Value;
 use vxmesh_controlplane::tables::Published;
@@ -13,11 +14,14 @@ use super::error::ProxyError;
 use super::fields::{each, remove_label};
 use super::label::PUBLISH_LABEL;
 use super::mounts::ORIGINAL_SOCKET_LABEL;
+use super::networks::DriverFilter;
 use super::state::DockerProxy;
 use super::{field_names, ingress, networks, options, services, stacks};
 use crate::engine::docker::context::http::{path_matches, without_version};
 use crate::host::http::bodies;
+use crate::host::inspect::bridging;
 use crate::host::process::context_process::ChangedRoute;
+use crate::host::thread_pools::blocking;
 
 /// The size limit of a request that is rewritten, in bytes.
 const MAX_REWRITTEN_REQUEST: usize = 4 << 20;
@@ -110,7 +114,7 @@ pub(super) async fn answer(proxy: &DockerProxy, request: Request<Incoming>) -> R
     }
 }
 
-/// Creates a network, with vxmesh's driver in place of `overlay`.
+/// Creates a network, with vxmesh's driver in place of `overlay`, and of a bridge that the kernel cannot run.
 async fn create_network(proxy: &DockerProxy, request: Request<Incoming>) -> Result<Response<ProxyBody>, ProxyError> {
     let dockerd = &proxy.dockerd;
     let (head, mut network) = read(request).await?;
@@ -118,6 +122,9 @@ async fn create_network(proxy: &DockerProxy, request: Request<Incoming>) -> Resu
     // That is the driver for Swarm. vxmesh has others for a dockerd outside a swarm.
     if networks::is_ours(&network) && !is_in_swarm(dockerd, version_of(head.uri.path())).await? {
         networks::use_standalone_drivers(&mut network);
+    }
+    if networks::is_plain_bridge(&network) && kernel_lacks_bridges().await? {
+        networks::replace_bridge_driver(&mut network);
     }
     options::check(&network)?;
     check_namesake(proxy, &mut network).await?;
@@ -143,9 +150,9 @@ async fn check_namesake(proxy: &DockerProxy, network: &mut Value) -> Result<(), 
 
 async fn show_networks(proxy: &DockerProxy, mut request: Request<Incoming>) -> Result<Response<ProxyBody>, ProxyError> {
     let asked = request.uri().clone();
-    // A filter for the driver `overlay` must find vxmesh's networks too.
-    widen_filter(request.uri_mut());
-    let answer = ask_and_rewrite_answer(proxy, ProxyRoute::ShowNetworks, request).await?;
+    let filter = DriverFilter::of(asked.query().unwrap_or_default());
+    widen_filter(request.uri_mut(), &filter);
+    let answer = proxy.dockerd.ask(request.map(BodyExt::boxed_unsync)).await?;
 
     // Docker's client looks up a service's networks like this, and gives up before it has sent the service.
     if has_parameter(&asked, "scope=swarm")
@@ -154,7 +161,21 @@ async fn show_networks(proxy: &DockerProxy, mut request: Request<Incoming>) -> R
     {
         networks::check_takes_services(&local)?;
     }
-    Ok(answer)
+    if answer.status() != StatusCode::OK {
+        return Ok(answer);
+    }
+
+    let (head, mut shown) = read_answer(answer).await?;
+    if let Some(listed) = shown.as_array_mut() {
+        listed.retain(|network| filter.admits(network));
+    }
+    rewrite_answer(proxy, ProxyRoute::ShowNetworks, &mut shown);
+    Ok(Response::from_parts(head, body::json(&shown)))
+}
+
+async fn kernel_lacks_bridges() -> Result<bool, ProxyError> {
+    let probed = blocking(|| Ok(bridging::missing_part().is_some())).await;
+    probed.map_err(|e| ProxyError(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 
 async fn is_in_swarm(dockerd: &DockerdUpstream, version: &str) -> Result<bool, ProxyError> {
@@ -239,15 +260,12 @@ async fn ask_and_rewrite_answer(
         return Ok(answer);
     }
 
-    let (mut head, body) = answer.into_parts();
-    let mut shown = body::read(body, MAX_REWRITTEN_RESPONSE, "dockerd's response").await?;
+    let (head, mut shown) = read_answer(answer).await?;
     if call == ProxyRoute::ListContainers {
         // Only this needs further calls: a list lacks the exposed ports.
         proxy.containers.show_list(&proxy.dockerd, &version, &mut shown).await;
     }
     rewrite_answer(proxy, call, &mut shown);
-
-    body::forget_length(&mut head.headers);
     Ok(Response::from_parts(head, body::json(&shown)))
 }
 
@@ -299,6 +317,14 @@ async fn read(request: Request<Incoming>) -> Result<(Parts, Value), ProxyError> 
     Ok((head, json))
 }
 
+/// Reads a response whose body is about to change.
+async fn read_answer(answer: Response<ProxyBody>) -> Result<(response::Parts, Value), ProxyError> {
+    let (mut head, body) = answer.into_parts();
+    let json = body::read(body, MAX_REWRITTEN_RESPONSE, "dockerd's response").await?;
+    body::forget_length(&mut head.headers);
+    Ok((head, json))
+}
+
 /// `/v1.41` of `/v1.41/services`, so that further calls use the client's version of the API.
 fn version_of(path: &str) -> &str {
     &path[..path.len() - without_version(path).len()]
@@ -308,9 +334,9 @@ fn has_parameter(uri: &Uri, pair: &str) -> bool {
     uri.query().is_some_and(|query| query.split('&').any(|given| given == pair))
 }
 
-fn widen_filter(uri: &mut Uri) {
+fn widen_filter(uri: &mut Uri, filter: &DriverFilter) {
     let Some(query) = uri.query() else { return };
-    if let Ok(changed) = format!("{}?{}", uri.path(), networks::query(query)).parse() {
+    if let Ok(changed) = format!("{}?{}", uri.path(), filter.widen(query)).parse() {
         *uri = changed;
     }
 }

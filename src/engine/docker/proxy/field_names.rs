@@ -8,9 +8,10 @@ use serde_json::{Map, Value};
 
 /// The fields of requests that the proxy reads or writes: those with a struct or a list of them, and the others. The
 /// keys of maps such as `Labels` are data, and keep their case.
-const STRUCT_FIELDS: &str = "Config ContainerSpec EndpointSpec HostConfig IPAM Mounts Networks Ports TaskTemplate";
-const OTHER_FIELDS: &str = "AuxiliaryAddresses Binds Driver IPRange Ingress Internal Labels Mode Name Options Protocol \
-                            PublishMode PublishedPort Source Subnet Target TargetPort";
+const STRUCT_FIELDS: &str =
+    "Config ConfigFrom ContainerSpec EndpointSpec HostConfig IPAM Mounts Networks Ports TaskTemplate";
+const OTHER_FIELDS: &str = "AuxiliaryAddresses Binds ConfigOnly Driver IPRange Ingress Internal Labels Mode Name \
+                            Network Options Protocol PublishMode PublishedPort Scope Source Subnet Target TargetPort";
 
 /// Parses a request, and spells the known fields as Docker's API reference does.
 pub(super) fn parse(bytes: &[u8]) -> serde_json::Result<Value> {

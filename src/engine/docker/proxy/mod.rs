@@ -7,7 +7,8 @@
 //! | call | change |
 //! | --- | --- |
 //! | `POST /networks/create` | the driver `overlay` becomes [`SWARM_DRIVER`], or `vxmesh` without Swarm |
-//! | `GET /networks`, `/networks/ID` | [`SWARM_DRIVER`] is shown as `overlay`, and matches a filter for it |
+//! | the same, if the kernel cannot run bridges | a bridge becomes a stand-in, with the driver `vxmesh` |
+//! | `GET /networks`, `/networks/ID` | such a network is shown with the original driver, and matches a filter for it |
 //! | `POST /services/create`, `/services/ID/update` | mesh ports become [`PUBLISH_LABEL`], on a vxmesh network |
 //! | `GET /services`, `/services/ID` | the label becomes ports again, except for entries with an address |
 //! | `GET /containers/json`, `/containers/ID/json`, `/tasks`, `/tasks/ID` | vxmesh's host ports are added |

@@ -1,5 +1,7 @@
 //! The calls that Compose causes, from a mock dockerd.
 
+mod stand_ins;
+
 use std::sync::Mutex;
 
 use axum::http::Method;
@@ -26,6 +28,8 @@ struct DockerLists {
     containers: Vec<Value>,
     /// The paths of the DELETE requests.
     deleted: Vec<String>,
+    /// How many networks the daemon has offered.
+    offer_count: usize,
     is_before_docker_25: bool,
 }
 
@@ -47,6 +51,7 @@ async fn with_host(test: impl FnOnce(MockDockerHost) + Send + 'static) {
         if method == Method::DELETE {
             lists.deleted.push(uri.path().to_owned());
         }
+        lists.offer_count += usize::from(uri.path().ends_with("/networks/create"));
         let list = if uri.path().ends_with("/networks") { &lists.networks } else { &lists.containers };
         ([("api-version", if lists.is_before_docker_25 { "1.43" } else { "1.44" })], json!(list).to_string())
     });
