@@ -4,8 +4,8 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::host::inspect::bridging;
-use crate::host::inspect::kernel::{KernelFinding, KernelPart};
+use crate::host::kernel::bridging;
+use crate::host::kernel::{KernelFinding, KernelPart};
 
 /// Software that provides container networking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`inspect`] | looks at the host and at containers, for `doctor` and `explain` |
 //! | [`dns`] | the embedded DNS server, resolv.conf, upstream resolvers |
+//! | [`kernel`] | which parts the kernel lacks |
 //! | [`process`] | the edge process, the holder of descriptors, the owners of ports |
 //! | [`sandbox`] | containers' namespaces, and the TAPs and sockets in them |
 //! | [`privsep`], `helper` | gets and gives up privileges; asks the root helper for what still needs them |
@@ -22,6 +23,7 @@ pub mod error;
 pub(crate) mod helper;
 pub(crate) mod http;
 pub mod inspect;
+pub mod kernel;
 pub mod net;
 pub mod os;
 pub mod privsep;

@@ -19,7 +19,7 @@ use crate::host::dns::{GatewayResolvConfs, container_files, etc_netns, nofollow,
 use crate::host::helper::channel::HelperReply;
 use crate::host::helper::protocol::{HelperError, HelperSetup, is_in_etc_netns, refusal};
 use crate::host::helper::{HelperRequest, NamespaceRequest};
-use crate::host::inspect::bridging;
+use crate::host::kernel::bridging;
 use crate::host::net::{address_filter, docker_user, iptables};
 use crate::host::os::socket_file;
 use crate::host::privsep::system_files;

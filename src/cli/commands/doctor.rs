@@ -22,7 +22,7 @@ use crate::host::config::{DaemonOptions, DaemonSettings, default_ports};
 use crate::host::inspect::doctor::fallbacks::{self, FallbackFinding};
 use crate::host::inspect::doctor::ports::{self, PortFinding};
 use crate::host::inspect::doctor::rootless;
-use crate::host::inspect::kernel::{self, KernelFinding, KernelPart};
+use crate::host::kernel::{self, KernelFinding, KernelPart};
 use crate::host::os::build_profile::{UNOPTIMIZED_NOTE, is_unoptimized};
 
 /// The kernel features that vxmesh cannot work without.

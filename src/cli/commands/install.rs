@@ -14,7 +14,7 @@ use crate::engine::podman;
 use crate::engine::steps::InstallSteps;
 use crate::engine::wireshark;
 use crate::host::config::user_dirs::is_users_socket;
-use crate::host::inspect::bridging;
+use crate::host::kernel::bridging;
 
 /// Set up vxmesh for a container engine or Wireshark
 #[derive(Debug, Subcommand)]

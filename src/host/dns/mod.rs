@@ -100,7 +100,7 @@ use vxmesh_controlplane::tables::{Id, NetworkRecord, Tables};
 use vxmesh_datapath::core::plan::PortId;
 
 use super::error::Error;
-use super::inspect::bridging;
+use super::kernel::bridging;
 use super::net::netlink::KernelEvents;
 use super::process::fd_store::FdStore;
 use super::sandbox::netns::{self, Namespace};

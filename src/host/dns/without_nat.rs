@@ -1,8 +1,8 @@
 //! DNS in a Docker container on a kernel without NAT, in place of Docker's own resolver.
 //!
 //! That resolver listens at a random port of 127.0.0.11, and needs a DNAT rule to get the queries for port 53. Without
-//! the rule, that port is free for us. We then do all of the resolver's work: the names on Docker's own networks, links,
-//! and the container's `--dns`.
+//! the rule, that port is free for us. We then do all of the resolver's work: the names on Docker's own networks,
+//! links, and the container's `--dns`.
 //!
 //! Before version 24, dockerd serves the random port all the same, and a process that finds it there could look up any
 //! name. So the sk_lookup program that leads queries to us closes the other ports of that address.
@@ -19,7 +19,7 @@ use super::service::{DnsResponder, ReplacedResolver};
 use super::sockets::{DnsServerTask, DnsSockets};
 use super::stored::StoredSockets;
 use crate::host::error::Error;
-use crate::host::inspect::bridging;
+use crate::host::kernel::bridging;
 use crate::host::sandbox::netns::Namespace;
 
 /// Our sockets for port 53 of a Docker container.

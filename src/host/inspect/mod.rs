@@ -2,17 +2,13 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | [`kernel`] | which parts the kernel lacks |
-//! | `bridging` | whether engines can have bridge networks |
-//! | [`doctor`] | what else the host lacks, without a daemon |
+//! | [`doctor`] | what the host lacks, without a daemon |
 //! | `probe` | connects from inside a container |
 //! | `container`, `sock_diag` | a container's interfaces, routes, sockets and counters |
 //! | `upstream` | this host's gateways and DNS servers |
 
-pub(crate) mod bridging;
 pub(crate) mod container;
 pub mod doctor;
-pub mod kernel;
 pub(crate) mod probe;
 pub(crate) mod sock_diag;
 pub(crate) mod upstream;

@@ -30,7 +30,7 @@ use crate::engine::docker::paths::root_of_dockerd;
 use crate::engine::docker::state::{DockerDriver, provide_network};
 use crate::host::Error;
 use crate::host::error::failed;
-use crate::host::inspect::bridging;
+use crate::host::kernel::bridging;
 use crate::host::thread_pools::blocking;
 
 /// How long CreateNetwork waits for gossip to bring a network from the Swarm leader.

@@ -36,7 +36,7 @@ use crate::engine::features::{self, Engine};
 pub use crate::engine::steps::InstallSteps;
 use crate::engine::steps::wait_for;
 use crate::host::config::{DEFAULT_DOCKER, docker_socket};
-use crate::host::inspect::bridging;
+use crate::host::kernel::bridging;
 use crate::host::net::{address_filter, docker_user, iptables};
 use crate::host::os::socket_file;
 

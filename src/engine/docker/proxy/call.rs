@@ -19,7 +19,7 @@ use super::state::DockerProxy;
 use super::{field_names, ingress, networks, options, services, stacks};
 use crate::engine::docker::context::http::{path_matches, without_version};
 use crate::host::http::bodies;
-use crate::host::inspect::bridging;
+use crate::host::kernel::bridging;
 use crate::host::process::context_process::ChangedRoute;
 use crate::host::thread_pools::blocking;
 

@@ -1,4 +1,4 @@
-//! `vxmesh doctor`: probes what the daemon needs besides the [parts of the kernel](super::kernel), without a daemon.
+//! `vxmesh doctor`: probes what the daemon needs besides the [parts of the kernel](crate::host::kernel).
 //!
 //! | module | what it tries |
 //! | --- | --- |

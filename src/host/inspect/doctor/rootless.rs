@@ -7,7 +7,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use vxmesh_datapath::workers::UNDERLAY_SOCKET_BUFFER;
 
 use crate::host::config::user_dirs::is_plain_user;
-use crate::host::inspect::kernel::{KernelFinding, KernelPart, TUN_PATH};
+use crate::host::kernel::{KernelFinding, KernelPart, TUN_PATH};
 use crate::host::privsep::podman_userns::PodmanNamespaces;
 
 /// A sentence each.

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::kernel::{self, KernelFinding, KernelPart};
+use super::{KernelFinding, KernelPart, examine};
 use crate::host::helper::{self, HelperRequest};
 
 const BRIDGING_PARTS: [KernelPart; 3] = [KernelPart::Bridge, KernelPart::Veth, KernelPart::Nat];
@@ -37,7 +37,7 @@ pub(crate) fn may_lack_nat() -> bool {
 pub(crate) fn probe() -> io::Result<Vec<KernelFinding>> {
     match helper::client() {
         Some(helper) => helper.ask(&HelperRequest::ProbeBridging),
-        None => Ok(kernel::examine(&BRIDGING_PARTS)),
+        None => Ok(examine(&BRIDGING_PARTS)),
     }
 }
 

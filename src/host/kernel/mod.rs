@@ -1,5 +1,11 @@
 //! Tries the parts of the kernel that container networks need, each as a container engine uses it.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `bridging` | tells the daemon whether engines can have bridge networks |
+//! | `esp`, `nat` | try IPsec's ESP, and NAT |
 
+pub(crate) mod bridging;
 mod esp;
 mod nat;
 
@@ -19,7 +25,7 @@ use self::nat::NatInUse;
 use crate::host::net::netlink::Netlink;
 
 const OWN_NETNS_PATH: &str = "/proc/self/ns/net";
-pub(super) const TUN_PATH: &str = "/dev/net/tun";
+pub(in crate::host) const TUN_PATH: &str = "/dev/net/tun";
 const IP_VS_PROC_PATH: &str = "/proc/net/ip_vs";
 
 /// A kernel feature that container networks need.
@@ -79,7 +85,7 @@ pub struct KernelFinding {
 
 impl KernelFinding {
     /// Whether NAT could not be tried, for want of the programs that container engines need for it too.
-    pub(super) fn lacks_programs(&self) -> bool {
+    fn lacks_programs(&self) -> bool {
         self.why.as_deref() == Some(nat::NO_PROGRAMS)
     }
 }
