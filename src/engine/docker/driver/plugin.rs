@@ -280,7 +280,8 @@ impl DockerDriver {
     ) -> Result<JoinFacts, Error> {
         let mut facts = JoinFacts {
             is_swarm_network: scope == DriverScope::Swarm,
-            host_lacks_bridges: !self.control.has_interface(DOCKER_BRIDGE) || bridging::missing_part().is_some(),
+            // The probe comes first. DNS needs its result too, and after Join dockerd no longer waits for us.
+            host_lacks_bridges: bridging::missing_part().is_some() || !self.control.has_interface(DOCKER_BRIDGE),
             some_rule_selects_by_label: self.control.has_label_rules(),
             network_has_rules: self.control.network_has_rules(&network.id),
             container_has_settings: !interface.settings.is_empty() || self.control.must_avoid_engine_bridge(sandbox),
