@@ -42,6 +42,8 @@ impl Tables {
     }
 
     fn remembered(&self) -> impl Iterator<Item = (String, &CowMap<Arc<str>, ()>)> {
-        self.known.iter().filter_map(|(id, names)| Some((self.networks.get(id)?.name.to_ascii_lowercase(), names)))
+        self.known
+            .iter()
+            .filter_map(|(id, names)| Some((self.networks.get(id)?.zone_name().to_ascii_lowercase(), names)))
     }
 }

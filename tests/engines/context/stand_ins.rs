@@ -215,7 +215,13 @@ mod long {
             let shown =
                 host.run(&format!("{CONTEXT} network inspect -f '{{{{.Driver}}}} {{{{.Scope}}}}' shop_default"));
             assert_eq!(shown, "bridge local");
-            host.run(&format!("{CONTEXT} run --rm --network shop_default busybox ping -c 1 {OUTSIDE}"));
+            host.run(&format!("{CONTEXT} run --detach --name db --network shop_default busybox web"));
+            eventually(&host, &format!("docker exec db ping -c 1 db; docker exec db ping -c 1 {OUTSIDE}"));
+            host.run("docker kill db");
+            // No upstream resolver answers here, so only the cluster can say that a name does not exist.
+            let lookup = "nslookup -type=a db.shop_default | grep NXDOMAIN";
+            eventually(&host, &format!("{CONTEXT} run --rm --network shop_default busybox {lookup}"));
+            host.run("docker rm db");
             wait_for_stand_ins(&host, 1);
 
             host.run(&format!("{CONTEXT} network {removal}"));
