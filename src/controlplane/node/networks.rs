@@ -135,7 +135,8 @@ impl NodeState {
     /// Removes all networks without endpoints and foreign VTEPs. Returns the networks' names.
     pub fn prune_networks(&mut self, now: Now) -> Result<Vec<String>, Refusal> {
         let unused = self.tables.networks().filter(|n| {
-            !n.belongs_to_one_dockerd() && self.check_unused(now, n).is_ok() && self.tables.foreign(&n.id).is_empty()
+            let is_kept_by_dockerd = n.belongs_to_one_dockerd() && !self.is_stand_in_of_removed_host(n);
+            !is_kept_by_dockerd && self.check_unused(now, n).is_ok() && self.tables.foreign(&n.id).is_empty()
         });
         let unused: Vec<Id> = unused.map(|n| n.id).collect();
         unused.iter().map(|id| self.remove_network(now, id)).collect()

@@ -161,6 +161,11 @@ impl Control {
         self.create_network_with_rules(new, seed, rules)
     }
 
+    /// See [`NodeState::claim_stand_in`](vxmesh_controlplane::node::NodeState::claim_stand_in).
+    pub(crate) fn claim_stand_in(&self, id: &Id) -> Result<(), Error> {
+        self.change(|state| Ok(state.node.claim_stand_in(self.now(), id)?))
+    }
+
     /// Deletes a network for all hosts. The engine knows that nothing is on the network.
     pub(crate) fn drop_network(&self, id: &Id) -> Result<(), Error> {
         self.change(|state| Ok(state.node.withdraw_network(self.now(), id)?))

@@ -241,8 +241,38 @@ mod long {
         staying.refuses(&create, "overlaps that of network shop_default on host host-2");
 
         eventually(&leaving, "vxmesh cluster leave");
-        wait_for_stand_ins(&staying, 0);
-        eventually(&staying, &create);
+        eventually(&staying, &format!("{create} 2>&1 | grep 'vxmesh network rm shop_default-'"));
+        staying.run("vxmesh network prune --force");
+        staying.run(&create);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn a_host_that_was_forgotten_comes_back_with_its_stand_in_and_its_rules() {
+        need!(engines::can_run());
+        let underlay = Underlay::new();
+        let hosts = [1, 2, 3].map(|number| Host::start_without_netfilter(&underlay, number, Docker::Current));
+        hosts.iter().for_each(|host| host.start_daemon("--docker --forget-after 10s"));
+        let [staying, _, away] = &hosts;
+        hosts[1..].iter().for_each(|host| join(host, staying));
+        eventually(staying, r#"! vxmesh node ls --format json | grep '"votes": *false'"#);
+
+        write_project(away, &json!({ "web": web_server("web", json!({})) }), &json!({}));
+        compose(away, "up --detach");
+        let name_now = "vxmesh network ls | grep -o 'shop_default-[0-9a-f]*'";
+        let before = away.run(name_now);
+        away.run(&format!("vxmesh policy deny {before} {OUTSIDE}"));
+
+        underlay.run("ip link set p3 down");
+        eventually(staying, "! vxmesh node ls | grep host-3");
+        underlay.run("ip link set p3 up");
+        eventually(away, &format!("{name_now} | grep -v {before}"));
+        assert_reaches(away, "web", "web", "web");
+
+        compose(away, "down");
+        compose(away, "up --detach");
+        eventually(away, &exec(away, "web", "ping -c 1 192.0.2.1"));
+        assert!(!pings(away, "web", OUTSIDE));
     }
 
     #[test]

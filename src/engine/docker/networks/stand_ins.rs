@@ -19,6 +19,7 @@ use super::network_list::NetworkListItem;
 use super::network_settings::NetworkSettings;
 use super::options::{STAND_IN_OPTION, STAND_IN_PROJECT_OPTION};
 use crate::engine::docker::driver::messages::DriverNetworkRequest;
+use crate::engine::docker::ids::{self, DockerNetworkId};
 use crate::engine::docker::state::{DockerDriver, provide_network};
 use crate::host::Error;
 use crate::host::thread_pools::blocking;
@@ -72,9 +73,13 @@ impl DockerDriver {
             if let Some(net) = new.subnets.iter().find(is_taken)
                 && let Some(host) = self.control.read_node(|node, _| node.host_of_stand_in(&other))
             {
+                let remedy = match self.control.read_node(|node, _| node.is_stand_in_of_removed_host(&other)) {
+                    true => format!("that host has left, so run `vxmesh network rm {}`", other.name),
+                    false => "choose another subnet, or leave it out".to_owned(),
+                };
                 return Err(Error::conflict(format!(
                     "subnet {net} overlaps that of network {} on host {host}, and a vxmesh cluster can use a subnet \
-                     only once: choose another subnet, or leave it out",
+                     only once: {remedy}",
                     other.labels[STAND_IN_LABEL]
                 )));
             }
@@ -91,8 +96,24 @@ impl DockerDriver {
         self.control.return_network_rules(network.id, project, &network.name)
     }
 
-    /// Removes the stand-ins for which no DeleteNetwork will come: those that this host's dockerd has lost, and those
-    /// of removed hosts. `in_docker` is what dockerd has listed at `listed_at`.
+    /// Takes a stand-in of this host's dockerd back from the node that this host was before it joined again.
+    pub(super) async fn reclaim_stand_in(&self, docker_id: &DockerNetworkId, network: &NetworkRecord) {
+        let is_created_here = ids::networks(docker_id).contains(&network.id);
+        if !is_created_here || !self.control.read_node(|node, _| node.is_stand_in_of_removed_host(network)) {
+            return;
+        }
+
+        let (control, id) = (self.control.clone(), network.id);
+        // The next round tries again.
+        if let Err(e) = blocking(move || control.claim_stand_in(&id)).await {
+            tracing::debug!("cannot take network {} back: {e}", network.name);
+        }
+    }
+
+    /// Removes the stand-ins that this host's dockerd has lost, for which no DeleteNetwork will come. `in_docker` is
+    /// what dockerd has listed at `listed_at`.
+    ///
+    /// Those of a removed host stay until `network prune`, as its other networks do: it may join again.
     pub(super) async fn remove_abandoned_stand_ins(self: &Arc<Self>, in_docker: &BTreeSet<Id>, listed_at: Instant) {
         for network in self.control.all_networks() {
             if !network.is_stand_in() || in_docker.contains(&network.id) || !self.is_abandoned(&network, listed_at) {
@@ -106,10 +127,10 @@ impl DockerDriver {
         }
     }
 
-    /// Whether no dockerd has a stand-in that this host's dockerd lacked at `listed_at`.
+    /// Whether a stand-in that this host's dockerd lacked at `listed_at` is this host's, and no longer being created.
     fn is_abandoned(&self, network: &NetworkRecord, listed_at: Instant) -> bool {
         if !self.control.read_node(|node, _| node.is_own_stand_in(network)) {
-            return self.control.read_node(|node, _| node.is_stand_in_of_removed_host(network));
+            return false;
         }
         let unlisted_since = *self.known().unlisted_since.entry(network.id).or_default().get_or_insert(listed_at);
         unlisted_since + LISTING_TIMEOUT <= listed_at

@@ -237,6 +237,7 @@ impl DockerDriver {
             let id = match self.binding(&of_docker.id) {
                 // Its name in Docker means nothing in the cluster.
                 NetworkBinding::Named(record) if record.is_stand_in() => {
+                    self.reclaim_stand_in(&of_docker.id, &record).await;
                     in_docker.insert(record.id);
                     continue;
                 }
