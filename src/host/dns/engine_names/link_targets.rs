@@ -20,6 +20,11 @@ impl LinkTargets {
         self.existing.values().chain(self.former.values())
     }
 
+    /// Forgets containers whose state is no longer known, without taking them for removed.
+    pub(super) fn forget(&mut self, is_unknown: impl Fn(&str) -> bool) {
+        self.existing.retain(|id, _| !is_unknown(id));
+    }
+
     /// Adds or replaces a container, or removes it if it is `None`. `running` has the containers whose links count.
     pub(super) fn update(
         &mut self,

@@ -121,7 +121,9 @@ impl EngineNames {
     pub(crate) fn clear(&self) {
         self.described.send_modify(|described| {
             // Nobody describes the stopped containers again when dockerd is back.
-            let link_targets = std::mem::take(&mut described.link_targets);
+            let mut link_targets = std::mem::take(&mut described.link_targets);
+            // With `live-restore`, the others still run, and must not count as down until they are described.
+            link_targets.forget(|id| described.by_id.contains_key(id));
             *described = DescribedContainers { link_targets, is_first_list_done: true, ..Default::default() };
         });
     }

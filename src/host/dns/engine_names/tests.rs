@@ -215,6 +215,17 @@ fn a_stopped_target_still_counts_after_a_restart_of_dockerd() {
 }
 
 #[test]
+fn a_target_that_has_run_through_a_restart_of_dockerd_is_not_down() {
+    let names = front_with_links(&[("app", "cloud-app")]);
+    let front = EngineContainer::clone(&names.described.borrow().by_id["front"]);
+    names.update_link_target("cloud-app", Some(container("cloud-app", &["cloud"], &[])));
+
+    names.clear();
+    names.describe(front);
+    assert_eq!(names.resolve_link(FRONT, &query("app")), None);
+}
+
+#[test]
 fn a_stopped_target_hides_no_service_no_replica_and_no_network_without_the_link() {
     let names = front_with_links(&[("web", "backend"), ("app", "shop-app-2"), ("app-1", "shop-app-2")]);
     stop(&names, EngineContainer { service: Some("web".to_owned()), ..container("backend", &["proxy"], &[]) });
