@@ -20,7 +20,7 @@ impl Tables {
         {
             return Err(Refusal::Conflict(format!(
                 "network {} stands in for a bridge of Docker, so it cannot have services: create a network with \
-                 `vxmesh network create`, and use it as an external one",
+                 `vxmesh network create NAME`, and use it as an external one",
                 network.name
             )));
         }
