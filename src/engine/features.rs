@@ -60,7 +60,7 @@ const ENGINE_FEATURES: &[EngineFeature] = &[
         Engine::Docker,
         "docker run: Docker's bridge",
         &[KernelPart::Namespaces, KernelPart::Veth, KernelPart::Bridge, KernelPart::Nat],
-        Some("-d vxmesh"),
+        CONTEXT_WORKAROUND,
     ),
     feature(Engine::Docker, "docker network: -d overlay", &[KernelPart::Vxlan], SWARM_DRIVER_WORKAROUND),
     feature(

@@ -51,6 +51,8 @@ const NOT_RUN: &[(&str, usize)] = &[
     ("docs/engines/docker-migration.md", 1),
     // A part of a stack file. tests/engines/ports deploys one like it.
     ("docs/engines/docker.md", 1),
+    // Docker's settings as a file, and a label. tests/engines has both.
+    ("docs/engines/microvm.md", 2),
     // Firecracker needs KVM.
     ("docs/engines/vms.md", 1),
     // A line of `--log`, an allow file, and a job for GitHub Actions.

@@ -257,7 +257,7 @@ For Swarm, run `vxmesh install docker --overlay`.
 
 const ADVICE_WITHOUT_BRIDGES: &str = "
 Docker has no bridges on this kernel. Run `docker context use vxmesh`, and
-Compose files work unchanged. A `build:` that downloads needs `network: host`.
+Compose files work unchanged. Each `build:` needs `network: host`.
 ";
 
 /// It leads with the context, because only there does vxmesh open the published ports on every kernel.

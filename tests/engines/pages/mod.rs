@@ -10,6 +10,7 @@ mod docker_in_jobs;
 mod in_container;
 mod lxc;
 mod machines;
+mod microvm;
 mod podman;
 mod prometheus;
 mod readme;
@@ -27,7 +28,7 @@ use support::engines::{self, COMPOSE, Docker, Host, Underlay};
 use crate::swarm::eventually;
 
 /// The pages with blocks that only the tests here run.
-const PAGES: [&str; 13] = [
+const PAGES: [&str; 14] = [
     "README.md",
     "docs/engines/cni.md",
     "docs/engines/compose.md",
@@ -35,6 +36,7 @@ const PAGES: [&str; 13] = [
     "docs/engines/docker-migration.md",
     "docs/engines/docker.md",
     "docs/engines/lxc.md",
+    "docs/engines/microvm.md",
     "docs/engines/podman.md",
     "docs/engines/reverse-proxy.md",
     "docs/engines/vms.md",

@@ -103,13 +103,18 @@ docker commit --change 'CMD ["serve", "53"]' base dns-cache
 docker rm base
 "#;
 
-/// Puts dockerd and vxmesh behind the program of `without_netfilter.c`, until the next boot.
+/// Puts the `PROGRAMS` behind that of `without_netfilter.c`.
 const HIDE_NETFILTER: &str = r#"
-for program in dockerd vxmesh; do
-    printf '#!/bin/sh\nexec /run/without-netfilter %s "$@"\n' "$(realpath "$(command -v $program)")" >/run/script
+for program in $PROGRAMS; do
+    path=$(command -v $program)
+    # The script takes this place.
+    if [ "$path" = /run/bin/$program ]; then
+        path=/run/behind/$program
+        mkdir -p /run/behind; mv /run/bin/$program $path
+    fi
+    printf '#!/bin/sh\nexec /run/without-netfilter %s "$@"\n' "$path" >/run/script
     install /run/script /run/bin/$program
 done
-sed -i 's/^{/{"iptables": false, "ip6tables": false, "bridge": "none", /' /etc/docker/daemon.json
 "#;
 
 /// Prints the state of a host, to explain a failed test.
@@ -202,8 +207,9 @@ impl Host {
         let mut host = Host::without_engine(underlay, number);
         host.later_docker = docker.directory(number);
         host.choose_docker();
-        host.compile_without_netfilter("");
-        host.run(HIDE_NETFILTER);
+        host.hide_netfilter("dockerd vxmesh");
+        let settings = r#""iptables": false, "ip6tables": false, "bridge": "none", "#;
+        host.run(&format!("sed -i 's/^{{/{{{settings}/' /etc/docker/daemon.json"));
         host.start_docker_with_image();
         host
     }
@@ -274,6 +280,12 @@ impl Host {
         self.run("cc -static -o /run/serve /run/serve.c");
     }
 
+    /// Hides netfilter from these programs, which are separated by spaces, until the next boot.
+    pub fn hide_netfilter(&self, programs: &str) {
+        self.compile_without_netfilter("");
+        self.run(&format!("PROGRAMS='{programs}'{HIDE_NETFILTER}"));
+    }
+
     /// Makes /run/without-netfilter, the program of `without_netfilter.c`, with these options of the compiler.
     pub fn compile_without_netfilter(&self, options: &str) {
         fs::write(self.file("/run/without_netfilter.c"), include_str!("without_netfilter.c")).unwrap();
@@ -320,16 +332,16 @@ impl Host {
 
     /// Starts dockerd, and waits until it answers.
     pub fn start_docker(&self) {
-        let dockerd = match self.current_docker() {
-            // It gets its own containerd. That is not in /run/bin, where tests of containerd would find it.
-            Some(directory) => {
-                let path = format!("/run/bin:{}/usr/bin:${{PATH#/run/bin:}}", directory.display());
-                format!("env PATH={path} dockerd --feature containerd-snapshotter=true")
-            }
-            None => "dockerd".to_owned(),
-        };
-        self.run(&format!("setsid {dockerd} >>/var/log/dockerd.log 2>&1 &"));
+        self.run(&format!("setsid {} >>/var/log/dockerd.log 2>&1 &", self.dockerd_command()));
         wait_until("dockerd answers", || self.try_run("docker version").status.success());
+    }
+
+    /// The shell command that runs this host's dockerd.
+    pub fn dockerd_command(&self) -> String {
+        let Some(directory) = self.current_docker() else { return "dockerd".to_owned() };
+        // It gets its own containerd. That is not in /run/bin, where tests of containerd would find it.
+        let path = format!("/run/bin:{}/usr/bin:${{PATH#/run/bin:}}", directory.display());
+        format!("env PATH={path} dockerd --feature containerd-snapshotter=true")
     }
 
     /// Ends dockerd, and waits until it is gone.
