@@ -139,21 +139,18 @@ pub(crate) fn needed_settings(engine: Engine, findings: &[KernelFinding]) -> Opt
     let lacks_nat = missing.contains(&KernelPart::Nat);
     let settings = match engine {
         Engine::Docker if lacks_nat => {
-            "start dockerd with `--iptables=false --ip6tables=false --bridge=none`, and use the context that `vxmesh \
-             install docker` creates"
+            "dockerd needs `--iptables=false --ip6tables=false --bridge=none`, and Compose needs the context vxmesh"
         }
-        Engine::Docker if !missing.is_empty() => {
-            "start dockerd with `--bridge=none`, and use the context that `vxmesh install docker` creates"
-        }
+        Engine::Docker if !missing.is_empty() => "dockerd needs `--bridge=none`, and Compose needs the context vxmesh",
         Engine::Podman if lacks_nat => {
-            "give Podman `firewall_driver = \"none\"` under [network] in containers.conf, and use the networks of \
-             `vxmesh install podman`"
+            "Podman needs `firewall_driver = \"none\"` under [network] in containers.conf, and a network from `vxmesh \
+             install podman`"
         }
         _ => return None,
     };
 
     let names: Vec<&str> = missing.iter().map(|part| part.name()).collect();
-    Some(format!("this kernel lacks {}: {settings}", names.join(", ")))
+    Some(format!("this kernel lacks {}, so {settings}", names.join(", ")))
 }
 
 impl EngineFeature {
@@ -195,7 +192,7 @@ mod tests {
         let without_bridge = of(Engine::Docker, &[KernelPart::Bridge]).unwrap();
         assert!(without_bridge.contains("`--bridge=none`") && !without_bridge.contains("iptables"), "{without_bridge}");
         let bare = [KernelPart::Veth, KernelPart::Bridge, KernelPart::Nat];
-        assert!(of(Engine::Docker, &bare).unwrap().contains("veth, bridge, nat: start dockerd with `--iptables=false"));
+        assert!(of(Engine::Docker, &bare).unwrap().contains("veth, bridge, nat, so dockerd needs `--iptables=false"));
         assert!(of(Engine::Podman, &bare).unwrap().contains("firewall_driver = \"none\""));
     }
 

@@ -230,10 +230,12 @@ impl InstallDockerArgs {
             ));
         }
         let is_for_swarm = self.overlay || install::is_in_swarm(&host(client));
-        let advice = if is_for_swarm { advice_for_swarm(self.overlay) } else { ADVICE_FOR_COMPOSE.to_owned() };
-        let without_bridges = if bridging::missing_part().is_some() { ADVICE_WITHOUT_BRIDGES } else { "" };
-        let invitation = invitation(&token, self.overlay);
-        output::print(&format!("\nOn the next host, run:\n\n{invitation}\n{advice}{without_bridges}"))
+        let advice = match (is_for_swarm, bridging::missing_part().is_some()) {
+            (true, _) => advice_for_swarm(self.overlay),
+            (false, true) => ADVICE_WITHOUT_BRIDGES.to_owned(),
+            (false, false) => ADVICE_FOR_COMPOSE.to_owned(),
+        };
+        output::print(&format!("\nOn the next host, run:\n\n{}\n{advice}", invitation(&token, self.overlay)))
     }
 }
 
@@ -255,9 +257,11 @@ and mark it as `external: true` in the Compose file.
 For Swarm, run `vxmesh install docker --overlay`.
 ";
 
-const ADVICE_WITHOUT_BRIDGES: &str = "
+const ADVICE_WITHOUT_BRIDGES: &str = "\
 Docker has no bridges on this kernel. Run `docker context use vxmesh`, and
 Compose files work unchanged. Each `build:` needs `network: host`.
+For a network across hosts, run `vxmesh network create NAME --opt encrypted`,
+and mark it as `external: true` in the Compose file.
 ";
 
 /// It leads with the context, because only there does vxmesh open the published ports on every kernel.
