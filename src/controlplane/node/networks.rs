@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::policy::{RuleSpec, Subject};
 
+use super::stand_ins::assign_stand_in;
 use super::{IpamResult, NodeState, records};
 use crate::cluster::allocate::subnets_to_own;
 use crate::cluster::entry::EntryKey;
@@ -178,6 +179,12 @@ impl NodeState {
             records::write_network(&mut self.machine, now, &revised);
         }
         Ok(())
+    }
+
+    /// Makes a stand-in this host's. For a host that has joined again as a new node.
+    pub fn claim_stand_in(&mut self, now: Now, id: &Id) -> Result<(), Refusal> {
+        let me = self.machine.me();
+        self.revise_network(now, id, |network| assign_stand_in(network, me))
     }
 
     /// Adds a foreign VTEP to a network.

@@ -5,11 +5,10 @@
 
 use blake2::{Blake2s256, Digest};
 use data_encoding::HEXLOWER;
-use vxmesh_datapath::core::Now;
 
 use super::NodeState;
 use crate::cluster::entry::NodeId;
-use crate::tables::{Id, MAX_NAME_LEN, NetworkRecord, NewNetwork, PeerNames, Refusal, STAND_IN_LABEL};
+use crate::tables::{MAX_NAME_LEN, NetworkRecord, NewNetwork, PeerNames, STAND_IN_LABEL};
 
 /// Its value is the id of the node whose Docker has the network.
 const STAND_IN_NODE_LABEL: &str = "vxmesh.stand-in-on";
@@ -25,17 +24,6 @@ impl NodeState {
         bridge.labels.insert(STAND_IN_NODE_LABEL.to_owned(), node);
         bridge.labels.insert(STAND_IN_LABEL.to_owned(), bridge.name);
         NewNetwork { name, ..bridge }
-    }
-
-    /// Makes a stand-in this host's, under the name that its successor here will have. For a host that has become a new
-    /// node.
-    pub fn claim_stand_in(&mut self, now: Now, id: &Id) -> Result<(), Refusal> {
-        let node = HEXLOWER.encode(&self.machine.me().0);
-        self.revise_network(now, id, |record| {
-            let Some(docker_name) = record.labels.get(STAND_IN_LABEL) else { return };
-            record.name = stand_in_name(&node, docker_name);
-            record.labels.insert(STAND_IN_NODE_LABEL.to_owned(), node);
-        })
     }
 
     /// Whether a network is a stand-in of this host.
@@ -59,6 +47,14 @@ impl NodeState {
     pub fn host_of_stand_in(&self, network: &NetworkRecord) -> Option<String> {
         stand_in_node(network).map(|node| self.machine.name_of(&node))
     }
+}
+
+/// Gives a stand-in to a node, under the name that its successor there will have.
+pub(super) fn assign_stand_in(network: &mut NetworkRecord, node: NodeId) {
+    let Some(docker_name) = network.labels.get(STAND_IN_LABEL) else { return };
+    let node = HEXLOWER.encode(&node.0);
+    network.name = stand_in_name(&node, docker_name);
+    network.labels.insert(STAND_IN_NODE_LABEL.to_owned(), node);
 }
 
 fn stand_in_node(network: &NetworkRecord) -> Option<NodeId> {
