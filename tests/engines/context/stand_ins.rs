@@ -287,7 +287,8 @@ mod long {
         let (new, old) = (start_host(&underlay, 1, Docker::Current), Host::start_with(&underlay, 2, Docker::Current));
         std::fs::copy(released, old.file("/run/bin/vxmesh")).unwrap();
         old.start_vxmesh();
-        join(&old, &new);
+        // A cluster that a later release has founded admits no earlier one.
+        join(&new, &old);
         for (host, db) in [(&new, "new"), (&old, "old")] {
             let services = json!({ "web": web_server("web", json!({})), "db": web_server(db, json!({})) });
             write_project(host, &services, &json!({}));
