@@ -70,6 +70,11 @@ impl ContainerDetails {
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.state.as_str(), "running" | "paused")
     }
+
+    /// Whether it serves clients: it is not paused, and passes its health check if it has one.
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.state == "running" && self.health.as_ref().is_none_or(|health| health == "healthy")
+    }
 }
 
 impl ContainerAnswer {

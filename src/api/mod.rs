@@ -43,6 +43,8 @@
 //! | POST /v1/endpoints/{endpoint}/capture | [`CapturePoll`] | [`CaptureBatch`]; 403 unless the caller is root |
 //! | POST /v1/endpoints/{endpoint}/hosts | [`StaticHosts`] | 204 |
 //! | POST /v1/endpoints/{endpoint}/flush | – | a list of [`ConnectionBacklog`] |
+//! | POST /v1/containers/drain | [`ContainerDrain`] | [`DrainedContainers`], once their requests have ended |
+//! | POST /v1/containers/undrain | [`ContainerUndrain`] | the containers' names |
 //! | GET /v1/traffic?{detail} | [`TrafficQuery`], as parameters | [`TrafficReport`] |
 //! | GET /v1/flows?{filter} | [`FlowQuery`], as parameters | [`FlowList`] |
 //! | GET /v1/dns/queries?{filter} | [`FlowQuery`], as parameters | [`DnsQueryList`] |
@@ -101,6 +103,7 @@ mod cluster;
 mod cluster_status;
 pub(crate) mod conditions;
 pub(crate) mod container_list;
+pub(crate) mod drain;
 mod encrypted;
 mod error;
 mod explain;
@@ -133,6 +136,7 @@ pub use cluster::{
 };
 pub(crate) use cluster_status::{ClusterHost, HostProblems};
 pub use cluster_status::{ClusterProblem, ClusterStatus};
+pub use drain::{ContainerDrain, ContainerUndrain, DrainedContainers};
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
 pub use error::{Error, ErrorCode, ErrorDetails};
 pub use explain::{Destination, Explain, ExplainIngress, Explanation, Step, StepResult};
@@ -267,6 +271,9 @@ pub struct EndpointDetails {
     /// The bandwidth limits. Only for local endpoints.
     #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
     pub rate: Bandwidth,
+    /// Why it takes no new clients, for people. Absent if it takes them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub out_of_rotation: Option<String>,
 }
 
 /// The endpoint that a name selects in `explain`, `ping` and `capture`.

@@ -137,6 +137,10 @@ fn add_routes(api: &mut OpenApi) {
         .returns::<Vec<ConnectionBacklog>>();
     api.add("POST /v1/endpoints/{endpoint}/capture", "Capture frames; root only")
         .takes::<CapturePoll>().returns::<CaptureBatch>();
+    api.add("POST /v1/containers/drain", "Take containers out of rotation and wait for their requests to finish")
+        .takes::<ContainerDrain>().returns::<DrainedContainers>();
+    api.add("POST /v1/containers/undrain", "Put drained containers back into rotation; returns their names")
+        .takes::<ContainerUndrain>().returns::<Vec<String>>();
 
     api.add("GET /v1/traffic", "Traffic for all containers").query::<TrafficQuery>().returns::<TrafficReport>();
     api.add("GET /v1/flows", "Connections on all hosts").query::<FlowQuery>().returns::<FlowList>();

@@ -1,6 +1,7 @@
 //! Peer queries: the JSON RPCs between nodes behind `top`, `flows`, `explain`, `capture`, `node drain` and `status`.
 //! They are not part of the HTTP API.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
@@ -39,14 +40,26 @@ pub(crate) enum PeerQuery {
     Underlay { call_back: bool },
     /// Drains the receiver, or makes it active again. Returns `null`.
     SetDrained { drained: bool },
-    /// Returns those `backends` of a drained node to which the receiver has flows, and resets the flows to `reset`.
+    /// Drains the receiver's `endpoints`, or ends that. Returns `null`.
+    SetEndpointsDrained { endpoints: Vec<Id>, drained: bool },
+    /// Returns a [`super::drain::ContainerRole`] for each of the receiver's Docker containers on `networks`.
+    ContainerRoles { networks: BTreeSet<Id> },
+    /// Returns a [`super::drain::ReaderState`] for each of the receiver's readers. `replaced` are the drained endpoints
+    /// that they should stop using.
+    ReaderStates { replaced: Vec<Id> },
+    /// Returns those drained `backends` to which the receiver has flows, and resets the flows to `reset`.
     BusyBackends { backends: Vec<Id>, reset: Vec<Id> },
     /// A part of an explanation that another host leads.
     Probe(ProbeQuery),
     /// Returns [`super::HostProblems`].
     Problems,
-    /// Returns the open direct connections of the receiver's `backends`.
-    BackendClients { backends: Vec<Id> },
+    /// Returns the open direct connections of the receiver's `backends`, without the idle ones of the endpoints
+    /// `skip_idle_of`.
+    BackendClients {
+        backends: Vec<Id>,
+        #[serde(default)]
+        skip_idle_of: BTreeSet<Id>,
+    },
     /// Returns those `backends` at whose own addresses the receiver's clients have lately connected.
     DirectlyUsed { backends: Vec<Id> },
     /// Returns the ids of the receiver's endpoints whose containers use Docker's bridge.

@@ -179,6 +179,17 @@ impl Client {
         self.post(&path(&["nodes", node, "update"]), request).map_err(ClientError::of)
     }
 
+    /// Takes containers out of rotation, and waits for their requests.
+    pub fn drain_containers(&self, request: &api::ContainerDrain) -> Result<api::DrainedContainers, ClientError> {
+        let drain = request.drain.map_or(LONGEST_DRAIN, |seconds| Duration::from_secs(seconds.into()));
+        self.post_in_time(&path(&["containers", "drain"]), request, drain).map_err(ClientError::of)
+    }
+
+    /// Puts drained containers back into rotation. Returns their names.
+    pub fn undrain_containers(&self, request: &api::ContainerUndrain) -> Result<Vec<String>, ClientError> {
+        self.post(&path(&["containers", "undrain"]), request).map_err(ClientError::of)
+    }
+
     /// Drains a host, and waits for the connections to its backends.
     pub fn drain_node(&self, node: &str, request: &api::NodeDrain) -> Result<api::DrainedNodeDetails, ClientError> {
         let drain = request.drain.map_or(LONGEST_DRAIN, |seconds| Duration::from_secs(seconds.into()));

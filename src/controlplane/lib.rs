@@ -27,4 +27,5 @@ pub mod dns;
 pub mod manifest;
 pub mod node;
 pub mod peer_state;
+pub mod rotation;
 pub mod tables;

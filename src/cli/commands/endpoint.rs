@@ -1,7 +1,8 @@
-//! `vxmesh endpoint`: ls and inspect.
+//! `vxmesh endpoint`: ls and inspect, and the way to drain and undrain.
 
 use clap::{Args, Subcommand};
 
+use super::endpoint_drain::{EndpointDrainArgs, EndpointUndrainArgs};
 use super::objects::{self, InspectFormatArg, ListArgs};
 use crate::api::{self, EndpointFilter, Holder, Sandbox};
 use crate::cli::args::{parse, ports};
@@ -9,7 +10,7 @@ use crate::cli::output::container_names::engine_names;
 use crate::cli::output::{self, row};
 use crate::client::Client;
 
-/// List and inspect endpoints
+/// List, inspect and drain endpoints
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -30,6 +31,8 @@ Examples:
         #[command(flatten)]
         output: InspectFormatArg,
     },
+    Drain(EndpointDrainArgs),
+    Undrain(EndpointUndrainArgs),
 }
 
 /// List endpoints on all hosts
@@ -67,6 +70,8 @@ impl EndpointCommand {
             EndpointCommand::Inspect { endpoints, output } => {
                 objects::inspect(|name| client.endpoint(name), &endpoints, &output, summary)
             }
+            EndpointCommand::Drain(verb) => verb.run(client),
+            EndpointCommand::Undrain(verb) => verb.run(client),
         }
     }
 }
@@ -132,7 +137,7 @@ fn place(holder: &Holder) -> String {
 
 /// Formats an endpoint for the terminal, with a row for each property.
 fn summary(details: &api::EndpointDetails) -> String {
-    let api::EndpointDetails { endpoint, labels, rate } = details;
+    let api::EndpointDetails { endpoint, labels, rate, out_of_rotation } = details;
     // The holder is the host that has the endpoint. It is away if it does not answer.
     let away = if endpoint.away { ", away" } else { "" };
     let mut rows = vec![
@@ -160,6 +165,7 @@ fn summary(details: &api::EndpointDetails) -> String {
     if let Some(api::Membership { name, weight, state, .. }) = &endpoint.service {
         rows.push(row(["SERVICE", &format!("{name}, weight {weight}, {}", state.name())]));
     }
+    rows.extend(out_of_rotation.iter().map(|why| row(["ROTATION", &format!("takes no new clients: {why}")])));
     if let Holder::Local { tap, .. } = &endpoint.holder {
         rows.push(row(["TAP", tap]));
     }

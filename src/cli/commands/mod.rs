@@ -19,6 +19,7 @@ pub(super) mod demo;
 pub(super) mod detach;
 pub(super) mod doctor;
 pub(super) mod endpoint;
+pub(super) mod endpoint_drain;
 pub(super) mod events;
 pub(super) mod explain;
 pub(super) mod export;

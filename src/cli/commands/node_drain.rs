@@ -15,7 +15,8 @@ use crate::client::Client;
 /// open after the timeout (--drain, or the service's setting). Containers stay attached. Ports with `mode=host` close;
 /// other published ports stay open and forward to backends on other hosts.
 ///
-/// Direct connections to a backend's own address (`tasks.NAME`, dnsrr) are listed after the timeout, but not reset.
+/// The host's other containers leave DNS names and proxies' routes if they have a replica, and are waited for too.
+/// Direct connections to a container's own address are listed after the timeout, but not reset.
 ///
 /// The host stays drained, even across restarts, until you run `vxmesh node update --availability active`.
 #[derive(Debug, Args)]
@@ -27,7 +28,7 @@ pub(in crate::cli) struct NodeDrainArgs {
     /// A name, id or unique id prefix [default: this host]
     #[arg(value_name = "NODE")]
     node: Option<String>,
-    /// Seconds to wait for open connections [default: each service's setting]
+    /// Seconds to wait for open connections [default: each service's setting, else 10]
     #[arg(long, value_name = "SECONDS", value_parser = parse::drain)]
     drain: Option<u32>,
     #[command(flatten)]
@@ -72,8 +73,7 @@ impl NodeDrainArgs {
             anstream::eprintln!("warning: {}", output::escape_control(&warning));
         }
         if !details.direct.is_empty() {
-            let open =
-                listed(details.direct.iter().map(|open| format!("{} -> {}:{}", open.client, open.backend, open.port)));
+            let open = listed(details.direct.iter().map(direct_connections));
             output::report(
                 "warning",
                 &[format!("direct connections did not finish in time and are still open: {open}")],
@@ -102,6 +102,10 @@ impl NodeUpdateArgs {
         }
         self.output.line(&node, &output::escape_control(&node.name))
     }
+}
+
+pub(super) fn direct_connections(open: &api::DirectConnections) -> String {
+    format!("{} -> {}:{}", open.client, open.backend, open.port)
 }
 
 /// Names the services that have no ready backend because `host` is drained. A failure to list them is ignored, since

@@ -9,6 +9,7 @@ use vxmesh_datapath::core::collections::ranked_map::RankedMap;
 
 use crate::compact::CollectBTree;
 use crate::peer_state::PeerState;
+use crate::rotation::Rotation;
 
 /// An endpoint with its names and addresses.
 #[derive(Clone, Copy, Debug)]
@@ -27,8 +28,33 @@ impl ZoneEndpoint<'_> {
     }
 }
 
-/// An endpoint's address, and the state of its host.
-pub(super) type HostedAddress = (IpAddr, PeerState);
+/// What decides whether a client gets an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Availability {
+    pub(crate) host: PeerState,
+    pub(crate) rotation: Rotation,
+}
+
+impl Availability {
+    pub(crate) const GONE: Availability = Availability::active_on(PeerState::GONE);
+
+    pub(super) const fn active_on(host: PeerState) -> Availability {
+        Availability { host, rotation: Rotation::Active }
+    }
+
+    /// Whether the endpoint only keeps its names from meaning something else.
+    pub(super) fn only_reserves(self) -> bool {
+        self.host.is_gone()
+    }
+
+    /// Clients get those addresses of a name that have the lowest value. The host counts first: a container that drains
+    /// serves them better than one whose host is down.
+    pub(super) fn preference(self) -> (u8, Rotation) {
+        (self.host.preference(), self.rotation)
+    }
+}
+
+pub(super) type HostedAddress = (IpAddr, Availability);
 
 #[derive(Clone, Debug)]
 pub(crate) struct EndpointNames {
@@ -42,16 +68,16 @@ impl EndpointNames {
         EndpointNames { addresses: CowMap::new(seed), pointers: RankedMap::new(seed) }
     }
 
-    /// If two endpoints claim an address, its name is that of the lower `rank`. An endpoint whose `host` is gone only
+    /// If two endpoints claim an address, its name is that of the lower `rank`. An endpoint whose host is gone only
     /// reserves its names, and has no reverse records.
-    pub(crate) fn add(&mut self, host: PeerState, rank: u32, endpoint: ZoneEndpoint<'_>) {
+    pub(crate) fn add(&mut self, availability: Availability, rank: u32, endpoint: ZoneEndpoint<'_>) {
         let own: Arc<str> = endpoint.name.into();
         for name in endpoint.names() {
             let others = self.addresses_of(&name).unwrap_or_default().iter().copied();
-            let all = others.chain(endpoint.addresses.iter().map(|ip| (*ip, host))).collect();
+            let all = others.chain(endpoint.addresses.iter().map(|ip| (*ip, availability))).collect();
             self.addresses.insert(if name == *own { own.clone() } else { name.into() }, all);
         }
-        if !host.is_gone() {
+        if !availability.only_reserves() {
             for ip in endpoint.addresses {
                 self.pointers.claim(*ip, rank, own.clone());
             }
@@ -59,11 +85,11 @@ impl EndpointNames {
     }
 
     /// Removes an endpoint, which must be as it was added.
-    pub(crate) fn remove(&mut self, host: PeerState, rank: u32, endpoint: ZoneEndpoint<'_>) {
+    pub(crate) fn remove(&mut self, availability: Availability, rank: u32, endpoint: ZoneEndpoint<'_>) {
         for name in endpoint.names() {
             let mut left = self.addresses.remove(name.as_str()).unwrap_or_default().to_vec();
             for ip in endpoint.addresses {
-                if let Some(at) = left.iter().position(|other| *other == (*ip, host)) {
+                if let Some(at) = left.iter().position(|other| *other == (*ip, availability)) {
                     left.swap_remove(at);
                 }
             }
@@ -71,7 +97,7 @@ impl EndpointNames {
                 self.addresses.insert(name.into(), left.into());
             }
         }
-        if !host.is_gone() {
+        if !availability.only_reserves() {
             for ip in endpoint.addresses {
                 self.pointers.withdraw(*ip, rank, endpoint.name.into());
             }

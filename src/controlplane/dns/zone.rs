@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use vxmesh_datapath::core::collections::cow_map::CowMap;
 use vxmesh_datapath::wire::protocol::Protocol;
 
-use super::endpoint_names::{EndpointNames, HostedAddress, ZoneEndpoint, lowered};
+use super::endpoint_names::{Availability, EndpointNames, HostedAddress, ZoneEndpoint, lowered};
 use crate::compact::OrderBy;
 use crate::peer_state::PeerState;
 
@@ -99,22 +99,22 @@ pub(super) struct FoundName<'a> {
 
 impl FoundName<'_> {
     fn candidates(self) -> impl Iterator<Item = HostedAddress> {
-        let of_services =
-            self.services.offers.iter().flat_map(|offer| {
-                offer.targets.iter().flat_map(|target| &target.addresses).map(|ip| (*ip, offer.state))
-            });
-        of_services.chain(self.endpoints.iter().copied().filter(|(_, host)| !host.is_gone()))
+        let of_services = self.services.offers.iter().flat_map(|offer| {
+            let addresses = offer.targets.iter().flat_map(|target| &target.addresses);
+            addresses.map(|ip| (*ip, Availability::active_on(offer.state)))
+        });
+        of_services.chain(self.endpoints.iter().copied().filter(|(_, availability)| !availability.only_reserves()))
     }
 
     /// The addresses for a client, of both families.
     pub(super) fn addresses(self) -> impl Iterator<Item = IpAddr> {
-        let best = self.candidates().map(|(_, state)| state).min().unwrap_or(PeerState::Sound);
-        self.candidates().filter(move |(_, state)| !state.yields_to(best)).map(|(ip, _)| ip)
+        let best = self.candidates().map(|(_, availability)| availability.preference()).min();
+        self.candidates().filter(move |(_, availability)| Some(availability.preference()) == best).map(|(ip, _)| ip)
     }
 
     /// Whether only containers whose hosts are gone have the name.
     pub(super) fn is_only_reserved(self) -> bool {
-        self.services.offers.is_empty() && self.endpoints.iter().all(|(_, host)| host.is_gone())
+        self.services.offers.is_empty() && self.endpoints.iter().all(|(_, availability)| availability.only_reserves())
     }
 }
 
@@ -184,7 +184,7 @@ impl DnsZone {
         }
 
         for endpoint in entries {
-            zone.endpoints.add(PeerState::Sound, 0, endpoint);
+            zone.endpoints.add(Availability::active_on(PeerState::Sound), 0, endpoint);
         }
         zone
     }

@@ -132,7 +132,7 @@ impl NodeState {
         same.filter_map(|(id, _)| self.tables.get_endpoint(id)).any(|e| !e.published.is_empty())
     }
 
-    fn own_endpoint(&self, id: &Id) -> Option<EndpointRecord> {
+    pub(super) fn own_endpoint(&self, id: &Id) -> Option<EndpointRecord> {
         self.tables.get_endpoint(id).filter(|_| self.attachments.contains_key(id)).cloned()
     }
 

@@ -9,12 +9,13 @@
 //! | `edits`, `network_edits`, `service_edits` | merge concurrent updates of a network or a service |
 //! | `endpoint_owners` | which entry wins if several name one endpoint id |
 //! | `endpoint_references` | which endpoint a name, an alias or an id means in a command |
+//! | `container_references` | the same for a container, by its engine's name or id |
 //! | `peer_guards` | with which members frames are tagged or sealed |
 //! | `peer_states` | the verdict on each other node |
 //! | `undo` | rollback of changes that the disk has refused |
 //! | `range_request` | retries commands that need address ranges from other nodes |
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
-//! | `availability` | drained nodes |
+//! | `availability` | drained nodes and endpoints |
 //! | `swarms` | which swarm of Docker has a network, and which nodes manage it |
 //! | `stand_ins` | the names and hosts of the networks that stand in for Docker's bridges |
 //! | `scratch` | a copy of the records, on which commands are tried |
@@ -44,6 +45,7 @@ mod availability;
 mod compose_rules;
 mod compose_table;
 mod container_identity;
+mod container_references;
 mod container_rules;
 mod declared_rules;
 mod default_route;

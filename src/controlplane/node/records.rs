@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::limits::bandwidth::{Bandwidth, BitRate};
 use vxmesh_datapath::core::policy::Subject;
+use vxmesh_datapath::core::release::Release;
 
 use super::network_edits::{AddedSubnet, LabelEdit};
 use super::rule_entries::{EndpointLabels, HAS_RULES_OPTION, RulesKey};
@@ -16,6 +17,7 @@ use super::{edits, network_edits};
 use crate::cluster::entry::{EntryBody, EntryKey, ExtensionKey, NodeId, Realm};
 use crate::cluster::extensions::{AllowedAddresses, ExtensionContent};
 use crate::cluster::state::ClusterState;
+use crate::rotation::RotationMarks;
 use crate::tables::{
     EndpointBody, EndpointLocation, EndpointRecord, EngineServiceState, Id, MAX_PUBLISHED_PORTS, NetworkBody,
     NetworkRecord, PORTS_PER_ENTRY, PortRange, Published, ServiceBody, ServiceRecord,
@@ -25,9 +27,11 @@ use crate::tables::{
 pub(super) fn subject(key: EntryKey) -> EntryKey {
     let EntryKey::Extension(ExtensionKey { kind, owner, realm, id }) = key else { return key };
     match (kind, owner, realm) {
-        (AllowedAddresses::KIND | OverflowPorts::KIND | EndpointLabels::KIND, Some(node), Realm::Network(network)) => {
-            EntryKey::Endpoint(node, network, id)
-        }
+        (
+            AllowedAddresses::KIND | OverflowPorts::KIND | EndpointLabels::KIND | EndpointRotation::KIND,
+            Some(node),
+            Realm::Network(network),
+        ) => EntryKey::Endpoint(node, network, id),
         (OverflowPorts::KIND | EngineServiceState::KIND | PreferLocal::KIND, None, Realm::Cluster) => {
             EntryKey::Service(id)
         }
@@ -145,6 +149,7 @@ pub(super) fn endpoint(
     holder: EndpointLocation,
 ) -> EndpointRecord {
     let further = overflow_ports(machine, Some(node), Realm::Network(network), id);
+    let EndpointRotation { is_stopping, is_drained } = EndpointRotation::read(machine, node, network, id);
     EndpointRecord {
         id,
         network,
@@ -158,6 +163,7 @@ pub(super) fn endpoint(
         container: body.container.clone(),
         published: body.published.iter().cloned().chain(further).collect(),
         allowed: machine.allowed(node, network, id),
+        marks: RotationMarks { is_stopping, is_drained },
         holder,
         silent: false,
     }
@@ -175,11 +181,36 @@ pub(super) fn write_endpoint_extensions(
     let prefixes = endpoint.map(|endpoint| endpoint.allowed.clone()).filter(|allowed| !allowed.is_empty());
     machine.write_addition(now, place, prefixes.map(|prefixes| AllowedAddresses { prefixes }));
     machine.write_addition(now, place, endpoint.and_then(|endpoint| OverflowPorts::of(&endpoint.published)));
+    machine.write_addition(now, place, endpoint.and_then(EndpointRotation::of));
 
     if endpoint.is_none() {
         EndpointLabels::delete(machine, now, network, id);
         machine.write_addition(now, place, None::<EndpointRate>);
         RulesKey::of(&Subject::Endpoint(id)).delete(machine, now);
+    }
+}
+
+/// The extension has the endpoint's owner and id. An endpoint with the default has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct EndpointRotation {
+    is_stopping: bool,
+    is_drained: bool,
+}
+
+impl ExtensionContent for EndpointRotation {
+    const KIND: u16 = 37;
+}
+
+impl EndpointRotation {
+    fn of(endpoint: &EndpointRecord) -> Option<EndpointRotation> {
+        let RotationMarks { is_stopping, is_drained } = endpoint.marks;
+        Some(EndpointRotation { is_stopping, is_drained }).filter(|it| *it != EndpointRotation::default())
+    }
+
+    /// A host that has gone back to an earlier release leaves its extensions behind, and cannot end what they say.
+    fn read(machine: &ClusterState, node: NodeId, network: Id, id: Id) -> EndpointRotation {
+        let found = machine.addition(Some(node), Realm::Network(network), id);
+        found.filter(|_| machine.release_of(&node) >= Release::WITH_ROTATION).unwrap_or_default()
     }
 }
 
@@ -254,6 +285,8 @@ mod tests {
         assert_eq!(body(&ports), EntryBody::Extension(vec![1, 1, 0xb0, 0xea, 1, 80, 1, 0, 0, 0xd0, 15]));
         let rate = EndpointRate { egress: None, ingress: "1kbit".parse().ok() };
         assert_eq!(body(&rate), EntryBody::Extension(vec![0, 1, 0xe8, 7]));
+        let rotation = EndpointRotation { is_stopping: false, is_drained: true };
+        assert_eq!(body(&rotation), EntryBody::Extension(vec![0, 1]));
         let engine = EngineServiceState { is_dormant: true, stopping: [[7; 8]].into(), ..Default::default() };
         let of_0_3 = [1, 0, 0, 1, 7, 7, 7, 7, 7, 7, 7, 7];
         assert_eq!(read(&of_0_3), Some(engine.clone()));

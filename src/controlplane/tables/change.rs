@@ -8,7 +8,7 @@ use vxmesh_datapath::core::plan::{self, PortId};
 
 use super::lookups::{LookupChange, change_hairpin_clients};
 use super::{EndpointRecord, Id, LocalUnderlay, NetworkRecord, Refusal, ServiceRecord, Tables};
-use crate::peer_state::PeerState;
+use crate::dns::Availability;
 
 impl Tables {
     /// Adds a network from the cluster's tables, or updates its record.
@@ -51,8 +51,9 @@ impl Tables {
             self.policy.stale.insert(*id);
         }
 
+        let availability = self.availability(endpoint);
         if let Some(lookups) = self.cache.lookups.get_mut(&endpoint.network) {
-            lookups.change(change, endpoint, self.ports.get(id).copied(), endpoint.host_state(&self.peer_states));
+            lookups.change(change, endpoint, self.ports.get(id).copied(), availability);
         }
         let is_open = self.networks.get(&endpoint.network).is_some_and(|network| !network.internal);
         if let Some(hairpin_clients) = self.cache.hairpin_clients.as_mut().filter(|_| is_open) {
@@ -65,7 +66,7 @@ impl Tables {
         let Some(endpoint) = self.absent.get(id) else { return };
         self.cache.touch_endpoint(Some(endpoint));
         if let Some(lookups) = self.cache.lookups.get_mut(&endpoint.network) {
-            lookups.change_names(change, endpoint, PeerState::GONE);
+            lookups.change_names(change, endpoint, Availability::GONE);
         }
     }
 

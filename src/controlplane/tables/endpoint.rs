@@ -1,15 +1,17 @@
 //! An endpoint: the request and the record.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::frames::guest_nat::GuestAddress;
 use vxmesh_datapath::wire::mac::Mac;
 
 use super::{Id, NetworkRecord, Published, ServiceMembership, ServiceRecord};
 use crate::peer_state::{PeerFault, PeerState};
+use crate::rotation::{Rotation, RotationMarks};
 
 /// The record of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +38,8 @@ pub struct EndpointRecord {
     pub published: Vec<Published>,
     /// Addresses that the endpoint may use besides its own.
     pub allowed: Vec<IpNet>,
+    #[serde(default)]
+    pub marks: RotationMarks,
     pub holder: EndpointLocation,
     /// Whether its host has the fault [`PeerFault::Silent`]; the tables set this. The data plane still carries
     /// the endpoint's frames and flows, but [`super::Tables::endpoints`] leaves the endpoint out.
@@ -60,6 +64,22 @@ impl EndpointRecord {
     pub(super) fn host_state(&self, states: &BTreeMap<IpAddr, PeerState>) -> PeerState {
         let EndpointLocation::Vtep(vtep) = self.holder else { return PeerState::Sound };
         states.get(&vtep).map_or(PeerState::Sound, |state| state.on_network(self.network.is_encrypted()))
+    }
+
+    /// Whether it takes new clients, if the hosts in `drained` take none.
+    pub(super) fn rotation(&self, drained: &BTreeSet<EndpointLocation>) -> Rotation {
+        let RotationMarks { is_stopping, is_drained } = self.marks;
+        let leaves_service = self.service.as_ref().is_some_and(|it| it.standing == BackendHealth::Draining);
+        if is_stopping || is_drained || leaves_service || drained.contains(&self.holder) {
+            Rotation::Draining
+        } else {
+            Rotation::Active
+        }
+    }
+
+    /// Its name, and then its aliases.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.name).chain(&self.aliases)
     }
 
     /// The record with `silent` as `states` say.

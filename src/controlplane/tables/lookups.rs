@@ -9,8 +9,7 @@ use vxmesh_datapath::core::plan::{self, ForwardTarget, ForwardingTables, Neighbo
 
 use super::index::rank;
 use super::{EndpointLocation, EndpointRecord};
-use crate::dns::{EndpointNames, ZoneEndpoint};
-use crate::peer_state::PeerState;
+use crate::dns::{Availability, EndpointNames, ZoneEndpoint};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LookupChange {
@@ -36,7 +35,7 @@ impl NetworkLookups {
         change: LookupChange,
         endpoint: &EndpointRecord,
         port: Option<PortId>,
-        host: PeerState,
+        availability: Availability,
     ) {
         let target = match (endpoint.holder, port) {
             (EndpointLocation::Vtep(vtep), _) => ForwardTarget::Vtep(vtep),
@@ -53,15 +52,15 @@ impl NetworkLookups {
             LookupChange::Add => self.forwarding.add(planned),
             LookupChange::Remove => self.forwarding.remove(planned),
         }
-        self.change_names(change, endpoint, host);
+        self.change_names(change, endpoint, availability);
     }
 
-    pub(super) fn change_names(&mut self, change: LookupChange, endpoint: &EndpointRecord, host: PeerState) {
+    pub(super) fn change_names(&mut self, change: LookupChange, endpoint: &EndpointRecord, availability: Availability) {
         let EndpointRecord { name, aliases, addresses, .. } = endpoint;
         let named = ZoneEndpoint { name, aliases, addresses };
         match change {
-            LookupChange::Add => self.names.add(host, rank(endpoint), named),
-            LookupChange::Remove => self.names.remove(host, rank(endpoint), named),
+            LookupChange::Add => self.names.add(availability, rank(endpoint), named),
+            LookupChange::Remove => self.names.remove(availability, rank(endpoint), named),
         }
     }
 }

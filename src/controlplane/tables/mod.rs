@@ -26,7 +26,7 @@
 //! | `frozen` | the records' form in entries |
 //! | `underlay`, `index`, `lookups`, `cache`, `policy_state` | the parts of the state |
 //! | `state`, `reference`, `case_conflicts` | [`Tables`] and its lookups |
-//! | `change`, `absent`, `isolation`, `known_names`, `mtu`, `drained`, `peer_states` | mutations |
+//! | `change`, `absent`, `isolation`, `known_names`, `mtu`, `rotation`, `peer_states` | mutations |
 //! | `vips`, `published`, `policy_plan`, `projection` | virtual IPs, listening ports, the plan and the DNS zones |
 //! | `policy`, `peer_names` | rules and labels, and the names in rules |
 //! | `check` | validation of users' requests |
@@ -39,7 +39,6 @@ mod case_conflicts;
 mod change;
 mod check;
 mod clients;
-mod drained;
 mod endpoint;
 mod frozen;
 mod index;
@@ -62,6 +61,7 @@ mod projection;
 mod published;
 mod reference;
 mod refusal;
+mod rotation;
 mod service;
 pub mod shown_name;
 mod state;

@@ -70,7 +70,7 @@ impl Tables {
         let backends = self.endpoints.of_service(&service.id).chain(self.absent.of_service(&service.id));
         let healthy = backends.filter(|backend| {
             let is_ready = backend.service.as_ref().is_some_and(|it| it.standing == BackendHealth::Ready);
-            backend.network == network && is_ready && !self.is_drained(backend)
+            backend.network == network && is_ready && self.takes_new_clients(backend)
         });
         healthy
             .map(|backend| self.host_state(backend))
@@ -80,7 +80,7 @@ impl Tables {
     }
 
     /// Whether a backend's host lets it take new flows. `best` is from [`Tables::best_backend_state`].
-    pub(super) fn is_in_rotation(&self, backend: &EndpointRecord, best: Option<PeerState>) -> bool {
+    pub(super) fn has_usable_host(&self, backend: &EndpointRecord, best: Option<PeerState>) -> bool {
         let state = self.host_state(backend);
         !state.is_lost() && best.is_none_or(|best| !state.yields_to(best))
     }
@@ -130,7 +130,7 @@ impl Tables {
             backend.network == network
                 && backend.takes_flows(service)
                 && self.is_made(backend)
-                && !self.is_drained(backend)
+                && self.takes_new_clients(backend)
         })
     }
 }

@@ -344,6 +344,7 @@ impl EndpointRecord {
             allowed: Vec::new(),
             holder: EndpointLocation::Here,
             silent: false,
+            marks: Default::default(),
         }
     }
 

@@ -14,8 +14,7 @@ use super::index::rank;
 use super::lookups::{LookupChange, NetworkLookups, change_hairpin_clients};
 use super::{Id, NetworkRecord, Tables};
 use crate::compact::{CollectBTree, OrderBy};
-use crate::dns::{DnsZone, EndpointNames, ZoneEndpoint};
-use crate::peer_state::PeerState;
+use crate::dns::{Availability, DnsZone, EndpointNames, ZoneEndpoint};
 
 impl Tables {
     /// Makes the plan from the tables. Networks that have not changed since the last plan are
@@ -108,10 +107,11 @@ impl Tables {
             let mut lookups = NetworkLookups { forwarding, names: EndpointNames::new(self.seed), planned: None };
             for endpoint in self.endpoints.of_network(*id) {
                 let port = self.ports.get(&endpoint.id).copied();
-                lookups.change(LookupChange::Add, endpoint, port, endpoint.host_state(&self.peer_states));
+                let (host, rotation) = (endpoint.host_state(&self.peer_states), endpoint.rotation(&self.drained));
+                lookups.change(LookupChange::Add, endpoint, port, Availability { host, rotation });
             }
             for endpoint in self.absent.of_network(*id) {
-                lookups.change_names(LookupChange::Add, endpoint, PeerState::GONE);
+                lookups.change_names(LookupChange::Add, endpoint, Availability::GONE);
             }
             lookups
         })
@@ -176,7 +176,7 @@ impl Tables {
         let left_out = self.services_on(id).into_iter().filter(|service| !self.is_in_zone(network, service));
         for e in left_out.flat_map(|s| self.backends_on(&s.id, *id)).filter(|e| self.is_made(e)) {
             let named = ZoneEndpoint { name: &e.name, aliases: &e.aliases, addresses: &e.addresses };
-            endpoints.remove(self.host_state(e), rank(e), named);
+            endpoints.remove(self.availability(e), rank(e), named);
         }
         Some(
             DnsZone::join(network.zone_name(), network.internal, endpoints, &services)

@@ -212,7 +212,7 @@ impl Tables {
     fn local_backend(&self, service: &ServiceRecord, network: Id) -> Option<&EndpointRecord> {
         let mut backends = self.backends_on(&service.id, network);
         backends.find(|backend| {
-            backend.takes_flows(service) && !self.is_drained(backend) && self.port(&backend.id).is_some()
+            backend.takes_flows(service) && self.takes_new_clients(backend) && self.port(&backend.id).is_some()
         })
     }
 

@@ -19,6 +19,7 @@ use super::labels::EndpointLabels;
 use super::policy_state::PolicyState;
 use super::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord};
 use crate::compact::OrderBy;
+use crate::dns::Availability;
 use crate::peer_state::PeerState;
 
 /// All networks, endpoints and services that this host knows.
@@ -232,6 +233,11 @@ impl Tables {
     /// A service's virtual IPs on a network. The service keeps them when it leaves the network.
     pub fn vips(&self, service: &Id, network: &Id) -> impl Iterator<Item = &IpAddr> {
         self.vips.get(&(*network, *service)).into_iter().flatten()
+    }
+
+    /// What decides whether DNS gives out an endpoint's addresses.
+    pub(super) fn availability(&self, endpoint: &EndpointRecord) -> Availability {
+        Availability { host: self.host_state(endpoint), rotation: endpoint.rotation(&self.drained) }
     }
 
     /// Whether an endpoint's interface exists. An endpoint that is still being attached takes no

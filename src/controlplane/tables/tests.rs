@@ -97,6 +97,7 @@ fn remote(network: u8, n: u8, name: &str, ips: &[&str], vtep: &str) -> EndpointR
         allowed: Vec::new(),
         holder: EndpointLocation::Vtep(ip(vtep)),
         silent: false,
+        marks: Default::default(),
     }
 }
 

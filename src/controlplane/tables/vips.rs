@@ -64,11 +64,11 @@ impl Tables {
     /// Builds the DNS zone of one service on one network. `NAME` has its virtual IPs or its backends, `tasks.NAME` the
     /// backends that take new flows, and `all.NAME` those that run, healthy or not.
     fn service_zone(&self, network: &NetworkRecord, service: &ServiceRecord, vips: &[IpAddr]) -> DnsZone {
-        // A backend is out of rotation if its host is lost, or must yield to the healthiest host of any backend.
+        // A backend is left out if its host is lost, or must yield to the healthiest host of any backend.
         // `tasks` lists the backends that pass a filter.
         let best = self.best_backend_state(service, network.id, |_| true);
         let ready = self.tasks(network, service, |backend| {
-            backend.takes_flows(service) && self.is_in_rotation(backend, best) && !self.is_drained(backend)
+            backend.takes_flows(service) && self.takes_new_clients(backend) && self.has_usable_host(backend, best)
         });
 
         // For `all.NAME`, only backends whose host does not answer gossip (`silent`) must pass that test. If no backend
@@ -76,7 +76,7 @@ impl Tables {
         let all_running = self.endpoints.of_service(&service.id).filter(|e| e.network == network.id && is_running(e));
         let running_state = all_running.map(|backend| self.host_state(backend)).min().unwrap_or(PeerState::Sound);
         let running = self.tasks(network, service, |backend| {
-            is_running(backend) && (!backend.silent || self.is_in_rotation(backend, best.or(Some(running_state))))
+            is_running(backend) && (!backend.silent || self.has_usable_host(backend, best.or(Some(running_state))))
         });
 
         // Preferred are the local backends with `--prefer-local`, or else those whose path is not lossy.
@@ -204,8 +204,8 @@ impl Tables {
             let standing = match membership.standing {
                 // As after a failed health check, UDP flows move, and connections stay.
                 _ if has_live_backend && self.host_state(endpoint).has_failed() => BackendHealth::Unhealthy,
-                _ if !self.is_in_rotation(endpoint, best) => BackendHealth::Silent,
-                BackendHealth::Ready if self.is_drained(endpoint) => BackendHealth::Draining,
+                _ if !self.has_usable_host(endpoint, best) => BackendHealth::Silent,
+                BackendHealth::Ready if !self.takes_new_clients(endpoint) => BackendHealth::Draining,
                 standing => standing,
             };
             backends.push(VipBackend { ip, weight: service.weight_of(&endpoint.id, membership), standing });

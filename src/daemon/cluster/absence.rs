@@ -234,6 +234,7 @@ fn add_as_before(
         created: old.created.clone(),
         container: old.container.clone(),
         default_route: old.default_route,
+        marks: old.marks,
         ..added
     })
 }

@@ -71,11 +71,16 @@ impl Control {
 
             // Draining.
             PeerQuery::SetDrained { drained } => blocking(move || control.set_drained(drained).and_then(json)).await,
+            PeerQuery::SetEndpointsDrained { endpoints, drained } => {
+                blocking(move || control.set_own_endpoints_drained(&endpoints, drained).and_then(json)).await
+            }
+            PeerQuery::ContainerRoles { networks } => self.roles_here(networks).await.and_then(json),
+            PeerQuery::ReaderStates { replaced } => self.readers_here(replaced).await.and_then(json),
             PeerQuery::BusyBackends { backends, reset } => {
                 blocking(move || json(control.busy_backends(&backends, &reset)?)).await
             }
-            PeerQuery::BackendClients { backends } => {
-                blocking(move || json(backend_clients(&control, &backends)?)).await
+            PeerQuery::BackendClients { backends, skip_idle_of } => {
+                blocking(move || json(backend_clients(&control, &backends, &skip_idle_of)?)).await
             }
             PeerQuery::DirectlyUsed { backends } => blocking(move || json(directly_used(&control, &backends)?)).await,
         };

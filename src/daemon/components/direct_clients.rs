@@ -1,4 +1,5 @@
-//! The part of a drain for clients that connect to a backend's own address, as from `tasks.NAME` or `dnsrr`.
+//! The part of a drain for clients that connect to a backend's own address, as from `tasks.NAME`, `dnsrr` or a proxy's
+//! list. Here, any container that is drained counts as a backend, also without a service.
 //!
 //! The backend's host counts their connections at the TAP. Health checks stay inside the container, and never pass the
 //! TAP. Connections through a virtual IP look the same there, so this part runs after those have ended.
@@ -52,8 +53,12 @@ pub(in crate::daemon) struct DirectDrain<'a> {
     deadlines: BTreeMap<Id, Instant>,
     /// Until then, a DNS cache may bring new clients.
     cached_until: Instant,
+    /// The endpoints whose idle connections are not awaited.
+    skip_idle_of: BTreeSet<Id>,
     /// The node's last answer.
     clients: Vec<BackendClients>,
+    /// Why the last poll has failed.
+    failure: Option<String>,
 }
 
 impl<'a> DirectDrain<'a> {
@@ -64,7 +69,15 @@ impl<'a> DirectDrain<'a> {
         deadlines: BTreeMap<Id, Instant>,
         began: Instant,
     ) -> DirectDrain<'a> {
-        let mut drain = DirectDrain { shared, node, deadlines, cached_until: began, clients: Vec::new() };
+        let mut drain = DirectDrain {
+            shared,
+            node,
+            deadlines,
+            cached_until: began,
+            skip_idle_of: BTreeSet::new(),
+            clients: Vec::new(),
+            failure: None,
+        };
         let expiry = drain.last_deadline().min(began + DNS_CACHE_TIME);
 
         if Instant::now() < expiry
@@ -80,12 +93,27 @@ impl<'a> DirectDrain<'a> {
     pub(in crate::daemon) async fn poll(&mut self) -> bool {
         let now = Instant::now();
         let answer = timeout(CLIENT_COUNT_TIMEOUT, self.ask_for_clients()).await;
-        let Ok(Ok(clients)) = answer else { return now >= self.last_deadline() };
-        self.clients = clients;
+        match answer.unwrap_or_else(|_| Err(Error::Failed("it did not count its connections in time".to_owned()))) {
+            Ok(clients) => (self.clients, self.failure) = (clients, None),
+            Err(why) => {
+                self.failure = Some(why.to_string());
+                return now >= self.last_deadline();
+            }
+        }
 
         let mut busy = self.clients.iter().filter(|clients| !clients.open.is_empty());
         now >= self.cached_until
             && busy.all(|clients| self.deadlines.get(&clients.backend).is_none_or(|deadline| now >= *deadline))
+    }
+
+    /// From now on, the idle connections of these endpoints are not awaited. A proxy keeps them open for minutes.
+    pub(in crate::daemon) fn skip_idle_of(&mut self, endpoints: &BTreeSet<Id>) {
+        self.skip_idle_of.clone_from(endpoints);
+    }
+
+    /// The node, and why its last poll has failed, if it has.
+    pub(in crate::daemon) fn failure(&self) -> Option<(NodeId, String)> {
+        Some((self.node, self.failure.clone()?))
     }
 
     /// The connections that were open at the last poll.
@@ -100,6 +128,7 @@ impl<'a> DirectDrain<'a> {
     /// Empty if the node is down.
     async fn ask_for_clients(&self) -> Result<Vec<BackendClients>, Error> {
         let backends: Vec<Id> = self.deadlines.keys().copied().collect();
+        let skip_idle_of = self.skip_idle_of.clone();
         let (is_here, is_up) = {
             let machine = &self.shared.lock().node.machine;
             (machine.me() == self.node, machine.is_up(&self.node))
@@ -107,9 +136,9 @@ impl<'a> DirectDrain<'a> {
 
         if is_here {
             let shared = self.shared.clone();
-            blocking(move || backend_clients(&shared, &backends)).await
+            blocking(move || backend_clients(&shared, &backends, &skip_idle_of)).await
         } else if is_up {
-            self.shared.query_peer(&self.node, &PeerQuery::BackendClients { backends }).await
+            self.shared.query_peer(&self.node, &PeerQuery::BackendClients { backends, skip_idle_of }).await
         } else {
             Ok(Vec::new())
         }
@@ -117,24 +146,29 @@ impl<'a> DirectDrain<'a> {
 
     /// The backends whose own addresses may be in a client's DNS cache, so that the drain must wait for the TTL: those
     /// of a `dnsrr` service, and those to which a client has lately connected directly. A backend can appear twice.
+    /// Without a service, each connection is a direct one.
     async fn backends_in_dns_caches(&self) -> Vec<Id> {
         // The backends' host knows whether a backend has had clients, but not which address they have connected to.
         let clients = self.ask_for_clients().await.unwrap_or_default();
         let idle = clients.iter().filter(|it| !it.has_recent).map(|it| it.backend).into_set();
         let recently_used = clients.iter().filter(|it| it.has_recent).map(|it| it.backend).into_set();
 
-        let (mut cached, mut behind_vip): (Vec<Id>, Vec<Id>) = {
-            let tables = &self.shared.lock().node.tables;
-            self.deadlines.keys().copied().partition(|id| mode_of(tables, id) == Some(Mode::Dnsrr))
-        };
-        // If that host has not answered, no backend is known to be idle, and all remain.
-        behind_vip.retain(|id| !idle.contains(id));
+        // If that host has not answered, no backend is known to be idle.
+        let (mut cached, mut behind_vip) = (Vec::new(), Vec::new());
+        for &id in self.deadlines.keys() {
+            match mode_of(&self.shared.lock().node.tables, &id) {
+                Some(Mode::Dnsrr) => cached.push(id),
+                _ if idle.contains(&id) => {}
+                Some(Mode::Vip) => behind_vip.push(id),
+                None => cached.push(id),
+            }
+        }
         if behind_vip.is_empty() {
             return cached;
         }
 
         // Only a client's own host sees whether it has bypassed the virtual IP.
-        let hosts = self.live_hosts();
+        let hosts = self.shared.live_hosts();
         let queries = hosts.into_iter().map(|host| self.ask_for_direct_use(host, behind_vip.clone())).collect();
         for answer in self.shared.query_cluster(queries).await {
             match answer {
@@ -144,12 +178,6 @@ impl<'a> DirectDrain<'a> {
             }
         }
         cached
-    }
-
-    /// The hosts that are up, this one included.
-    fn live_hosts(&self) -> BTreeSet<NodeId> {
-        let machine = &self.shared.lock().node.machine;
-        machine.up().into_iter().chain([machine.me()]).into_set()
     }
 
     async fn ask_for_direct_use(&self, host: NodeId, backends: Vec<Id>) -> Result<Vec<Id>, Error> {
@@ -162,25 +190,33 @@ impl<'a> DirectDrain<'a> {
     }
 }
 
-/// The clients of those `backends` that are on this host. Waits for the workers.
-pub(in crate::daemon) fn backend_clients(shared: &DaemonShared, backends: &[Id]) -> Result<Vec<BackendClients>, Error> {
+/// The clients of those `backends` that are on this host, without the idle connections of the endpoints `skip_idle_of`.
+/// Waits for the workers.
+pub(in crate::daemon) fn backend_clients(
+    shared: &DaemonShared,
+    backends: &[Id],
+    skip_idle_of: &BTreeSet<Id>,
+) -> Result<Vec<BackendClients>, Error> {
     check_list_lengths([("backends", backends.len())])?;
 
     let mut all = Vec::new();
     for id in backends {
         let Some(port) = shared.lock().node.tables.port(id) else { continue };
         let accepted = shared.dataplane.accepted_connections(port);
-        let mut counts = BTreeMap::new();
-        for client_and_port in accepted.open {
-            *counts.entry(client_and_port).or_default() += 1;
-        }
 
         let plan = shared.plan.load();
-        let tables = &shared.lock().node.tables;
+        let node = &shared.lock().node;
+        let tables = &node.tables;
         let Some(backend) = tables.get_endpoint(id) else { continue };
+        let is_skipped = |ip| tables.endpoint_at(&backend.network, ip).is_some_and(|it| skip_idle_of.contains(&it.id));
+        let mut counts = BTreeMap::new();
+        for connection in accepted.open.iter().filter(|it| !(it.is_idle && is_skipped(it.client))) {
+            *counts.entry((connection.client, connection.port)).or_default() += 1;
+        }
+
         let open = counts.into_iter().filter_map(|((ip, port), count)| {
             let client = awaited_client(tables, &plan, backend, ip, port)?;
-            Some(DirectConnections { client, backend: backend.name.clone(), port, count })
+            Some(DirectConnections { client, backend: node.container_name(backend).to_owned(), port, count })
         });
         let open = open.take(MAX_CLIENTS_PER_BACKEND).collect();
         all.push(BackendClients { backend: *id, open, has_recent: accepted.has_recent });

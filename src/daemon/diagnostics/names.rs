@@ -107,7 +107,7 @@ fn replica_for_alias<'a>(
     let chosen = in_reach.min_by_key(|&endpoint| {
         let service = endpoint.service.as_ref().and_then(|membership| tables.get_service(&membership.service));
         let is_ready = service.is_none_or(|service| endpoint.takes_flows(service));
-        (!is_ready, endpoint.holder != EndpointLocation::Here, &endpoint.name)
+        (!is_ready, tables.rotation(endpoint), endpoint.holder != EndpointLocation::Here, &endpoint.name)
     });
     chosen.ok_or_else(|| {
         let names = listed(aliased.iter().map(|endpoint| &endpoint.name).into_set());

@@ -350,18 +350,21 @@ impl Control {
         found
     }
 
-    /// Marks a backend as draining: existing connections continue, and it gets no new ones.
+    /// Drains an endpoint whose container has got its stop signal: existing connections continue, and it gets no new
+    /// ones. A backend's own entry says so too, since `all.NAME` lists only those that will go on running.
     pub(crate) fn begin_to_stop(&self, id: &Id) -> Result<(), Error> {
         self.change(|state| {
-            let Some(endpoint) = state.endpoint_here(id).cloned() else { return Ok(()) };
+            let Some(mut endpoint) = state.endpoint_here(id).cloned() else { return Ok(()) };
+            endpoint.marks.is_stopping = true;
             if let Some(known) = state.node.labelled_backend(id) {
                 let told = LabelledBackend { health: BackendHealth::Draining, ..known.clone() };
                 return Ok(state.node.describe_labelled_backend(self.now(), &endpoint, &told, Default::default())?);
             }
-            if let Some(membership) = endpoint.service.clone() {
-                let service = Some(ServiceMembership { standing: BackendHealth::Draining, ..membership });
-                state.node.publish_endpoint(self.now(), &EndpointRecord { service, ..endpoint });
+
+            if let Some(membership) = &mut endpoint.service {
+                membership.standing = BackendHealth::Draining;
             }
+            state.node.publish_endpoint(self.now(), &endpoint);
             Ok(())
         })
     }

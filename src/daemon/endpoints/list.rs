@@ -2,6 +2,8 @@
 
 use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::node::NamespaceId;
+use vxmesh_controlplane::rotation::Rotation;
+use vxmesh_controlplane::tables::Tables;
 use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Id, Refusal};
 
 use crate::api::{self, EndpointFilter, Sandbox};
@@ -67,7 +69,18 @@ impl Control {
         let id = node.tables.endpoint(&endpoint.id).ok().map(|record| record.id);
         let labels = id.and_then(|id| node.tables.labels_of(&id)).cloned().unwrap_or_default();
         let rate = id.and_then(|id| node.attachments.get(&id)).map(|attachment| attachment.rate).unwrap_or_default();
-        Ok(api::EndpointDetails { endpoint, labels, rate })
+        let out_of_rotation = id.and_then(|id| why_out_of_rotation(&node.tables, &id)).map(str::to_owned);
+        Ok(api::EndpointDetails { endpoint, labels, rate, out_of_rotation })
+    }
+}
+
+fn why_out_of_rotation(tables: &Tables, id: &Id) -> Option<&'static str> {
+    let endpoint = tables.get_endpoint(id)?;
+    match tables.rotation(endpoint) {
+        Rotation::Active => None,
+        Rotation::Draining if endpoint.marks.is_drained => Some("its container is drained"),
+        Rotation::Draining if tables.is_on_drained_host(endpoint) => Some("its host is drained"),
+        Rotation::Draining => Some("it is about to stop or be detached, or is paused"),
     }
 }
 

@@ -107,6 +107,8 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/endpoints/{endpoint}/capture", post(capture))
         .route("/v1/endpoints/{endpoint}/hosts", post(open_static_hosts))
         .route("/v1/endpoints/{endpoint}/flush", post(named(Control::flush_endpoint)))
+        .route("/v1/containers/drain", post(drain_containers))
+        .route("/v1/containers/undrain", post(undrain_containers))
         // Traffic, and tracing its paths.
         .route("/v1/traffic", get(traffic))
         .route("/v1/flows", get(flows))
@@ -258,6 +260,14 @@ async fn detach(
     let detached = tokio::spawn(control.detach(endpoint, drain)).await;
     detached.map_err(failed("the request was not carried out"))??;
     Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+async fn drain_containers(State(control): ControlState, Json(request): Json<api::ContainerDrain>) -> ApiResult {
+    Ok(Json(control.drain_containers(request).await?).into_response())
+}
+
+async fn undrain_containers(State(control): ControlState, Json(request): Json<api::ContainerUndrain>) -> ApiResult {
+    Ok(Json(control.undrain_containers(request).await?).into_response())
 }
 
 async fn capture(

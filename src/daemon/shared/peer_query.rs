@@ -1,10 +1,12 @@
 //! Sends peer queries about traffic and paths. Queries and responses are JSON, so they can grow as the API does.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::cluster::rpc::{RpcRequest, RpcResponse};
+use vxmesh_controlplane::compact::CollectBTree;
 
 use super::fan_out::fan_out;
 use super::state::DaemonShared;
@@ -39,6 +41,12 @@ impl PeerQuery {
 }
 
 impl DaemonShared {
+    /// The hosts that are up, this one included.
+    pub(in crate::daemon) fn live_hosts(&self) -> BTreeSet<NodeId> {
+        let machine = &self.lock().node.machine;
+        machine.up().into_iter().chain([machine.me()]).into_set()
+    }
+
     /// Queries another node. The error is that node's refusal, or says briefly why it did not answer.
     pub(in crate::daemon) async fn query_peer<T: DeserializeOwned>(
         &self,

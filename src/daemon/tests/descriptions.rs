@@ -43,8 +43,16 @@ fn denying(target: &str) -> ContainerLabels {
 fn describe(control: &Control, service: &ContainerService, labels: ContainerLabels) -> Result<(), DescribeError> {
     let (container, name, aliases) = ("c1".repeat(32), "db-1".to_owned(), vec!["replica.example".to_owned()]);
     let service = Some((service.clone(), Ready));
-    let told =
-        ContainerDescription { container, name, aliases, service, labels, bridge_ports: Vec::new(), compose: None };
+    let told = ContainerDescription {
+        container,
+        name,
+        aliases,
+        service,
+        is_stopping: false,
+        labels,
+        bridge_ports: Vec::new(),
+        compose: None,
+    };
     control.describe(&ENDPOINT, &told)
 }
 

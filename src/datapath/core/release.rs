@@ -20,6 +20,9 @@ impl Release {
     /// The first release that tells other hosts whether a new backend has rules of its own.
     pub const WITH_FIRST_RULES: Release = Release(0, 11);
 
+    /// The first release that drains single containers, and gives a database's names to one host.
+    pub const WITH_ROTATION: Release = Release(0, 11);
+
     /// Parses a version such as `0.2.0`. Anything unparsable counts as 0.1.
     pub fn of(program: &str) -> Release {
         let mut numbers = program.split('.').map_while(|part| part.parse().ok());

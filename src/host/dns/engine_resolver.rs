@@ -221,7 +221,7 @@ impl EngineRelay {
         // The engine knows links too, and keeps the names that it would get without them. We could not imitate it:
         // its order of networks varies by version.
         let is_ours_only_by_link = || {
-            names.resolve_link(sandbox, query).is_some()
+            names.is_link_as_in_docker(sandbox, query)
                 && !self.service.answer_without_links(&self.client, query).is_some_and(|answer| is_final(&answer))
         };
         names.comes_first(sandbox, query) || is_ours_only_by_link()

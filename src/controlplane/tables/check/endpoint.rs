@@ -70,6 +70,7 @@ impl Tables {
             allowed: new.allowed,
             holder: EndpointLocation::Here,
             silent: false,
+            marks: Default::default(),
         };
         self.put_endpoint(endpoint.clone());
         Ok(endpoint)

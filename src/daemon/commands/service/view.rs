@@ -178,8 +178,9 @@ impl<'a> ServiceIndex<'a> {
         }
 
         let standing = membership.standing;
-        if standing == BackendHealth::Ready && node.tables.is_drained(endpoint) {
-            return (api::BackendState::Draining, Some("its host is drained".to_owned()));
+        if standing == BackendHealth::Ready && !node.tables.takes_new_clients(endpoint) {
+            let drained = if node.tables.is_on_drained_host(endpoint) { "its host" } else { "its container" };
+            return (api::BackendState::Draining, Some(format!("{drained} is drained")));
         }
         (standing.into(), why_unused(service, standing, service.weight_of(&endpoint.id, membership)))
     }
@@ -290,7 +291,7 @@ pub(in crate::daemon) fn membership(state: &DaemonState, endpoint: &EndpointReco
     let backend_state = match state.node.tables.host_state(endpoint).fault() {
         _ if !service.is_on(&endpoint.network) => api::BackendState::OffNetwork,
         Some(_) => api::BackendState::Away,
-        None if membership.standing == BackendHealth::Ready && state.node.tables.is_drained(endpoint) => {
+        None if membership.standing == BackendHealth::Ready && !state.node.tables.takes_new_clients(endpoint) => {
             api::BackendState::Draining
         }
         None => membership.standing.into(),
@@ -346,7 +347,7 @@ fn is_usable(state: &DaemonState, service: &ServiceRecord) -> bool {
     let tables = &state.node.tables;
     tables.backends_of(&service.id).any(|backend| {
         !tables.host_state(backend).is_down()
-            && !tables.is_drained(backend)
+            && tables.takes_new_clients(backend)
             && backend.takes_flows(service)
             && service.is_on(&backend.network)
             && tables.is_made(backend)

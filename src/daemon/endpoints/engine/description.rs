@@ -27,6 +27,8 @@ pub(crate) struct ContainerDescription {
     pub(crate) aliases: Vec<String>,
     /// The container's service, and its state there by the engine's health check.
     pub(crate) service: Option<(ContainerService, BackendHealth)>,
+    /// Whether it has got its stop signal.
+    pub(crate) is_stopping: bool,
     pub(crate) labels: ContainerLabels,
     /// The ports that the engine itself publishes.
     pub(crate) bridge_ports: Vec<BridgePorts>,
@@ -177,7 +179,12 @@ impl Control {
     ) -> Result<(), Error> {
         self.change(|state| {
             let Some(old) = state.endpoint_here(id) else { return Ok(()) };
-            let known = EndpointRecord { container: Some(told.container.clone()), ..old.clone() };
+            let mut known = EndpointRecord { container: Some(told.container.clone()), ..old.clone() };
+            known.marks.is_stopping = told.is_stopping;
+            if old.container.is_none() {
+                // A drained container stays drained on a network to which it is connected later.
+                known.marks.is_drained = state.node.container_endpoints(id).iter().any(|it| it.marks.is_drained);
+            }
             if state.node.attachments.get(id).is_some_and(|attachment| attachment.bridge_ports != told.bridge_ports) {
                 state.node.change_attachment(id, |attachment| attachment.bridge_ports = told.bridge_ports.clone());
             }

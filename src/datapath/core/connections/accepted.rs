@@ -4,6 +4,7 @@
 //! `reject_packets` describes.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::ConnectionTable;
 use super::account::ContainerAccount;
@@ -16,11 +17,23 @@ use crate::core::balance::RECENT_CLIENT_AGE;
 use crate::core::plan::{Plan, PortId};
 use crate::wire::frame::tcp;
 
+/// A server that pauses for less may be in the middle of a response.
+const MIN_IDLE_TIME: Duration = Duration::from_secs(1);
+
+/// An open TCP connection that a container has accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AcceptedConnection {
+    pub client: IpAddr,
+    /// The container's.
+    pub port: u16,
+    /// Whether no request seems to be under way: the server has sent last, and has been silent since.
+    pub is_idle: bool,
+}
+
 /// A container's TCP clients, whichever address they have connected to.
 #[derive(Debug, Default)]
 pub struct AcceptedConnections {
-    /// The client and the container's port of each open connection.
-    pub open: Vec<(IpAddr, u16)>,
+    pub open: Vec<AcceptedConnection>,
     /// Whether a connection has begun lately, even if it is over.
     pub has_recent: bool,
 }
@@ -33,9 +46,13 @@ impl ConnectionTable {
     pub(crate) fn accepted(&self, now: Now, port: PortId, table: usize) -> AcceptedConnections {
         let Some(Some(account)) = self.accounts.get(port.0 as usize) else { return AcceptedConnections::default() };
 
-        let ends = open_records(account, table).map(|record| record.key.ends());
+        let open = open_records(account, table).map(|record| {
+            let (own, peer) = record.key.ends();
+            let is_idle = record.idle_time(now).is_some_and(|time| time >= MIN_IDLE_TIME);
+            AcceptedConnection { client: peer.ip(), port: own.port(), is_idle }
+        });
         AcceptedConnections {
-            open: ends.map(|(own, peer)| (peer.ip(), own.port())).collect(),
+            open: open.collect(),
             has_recent: account.last_accepted.is_some_and(|last| now < last + RECENT_CLIENT_AGE),
         }
     }

@@ -72,7 +72,7 @@ use super::plan::{Plan, PortId};
 use super::stats::drops::DropReason;
 use super::stats::traffic::TrafficVolume;
 use crate::wire::frame::{Net, View};
-pub use accepted::AcceptedConnections;
+pub use accepted::{AcceptedConnection, AcceptedConnections};
 pub use account::BackendLookup;
 use account::ContainerAccount;
 pub(crate) use account::TABLES_PER_ACCOUNT;

@@ -28,6 +28,8 @@ const MARK_ACTIVE_SINCE_ANNOUNCED: u8 = 8;
 const MARK_RESET: u8 = 16;
 /// The connection is older than this daemon, so its counts are incomplete.
 const MARK_RESTORED: u8 = 32;
+/// The container has received the last payload, so it may owe an answer.
+const MARK_RECEIVED_LAST: u8 = 64;
 
 /// A time in eight bytes: seconds, and 30 bits of nanoseconds.
 #[derive(Clone, Copy)]
@@ -118,6 +120,10 @@ impl ConnectionRecord {
         *bytes = bytes.wrapping_add(volume.bytes);
         *packets = packets.wrapping_add(volume.packets as u32);
         self.last = PackedTime::of(now);
+
+        // An ACK is no answer. This is written so that it needs no branch.
+        let mark = if volume.bytes > 0 { MARK_RECEIVED_LAST } else { 0 };
+        self.marks = if direction == TapDirection::Received { self.marks | mark } else { self.marks & !mark };
     }
 
     /// Counts a packet of this connection, and follows its state: established, closed, refused or unreachable. An ICMP
@@ -202,7 +208,13 @@ impl ConnectionRecord {
     }
 
     pub(super) fn mark_restored(&mut self) {
-        self.marks |= MARK_RESTORED;
+        // Who has sent last is not saved.
+        self.marks |= MARK_RESTORED | MARK_RECEIVED_LAST;
+    }
+
+    /// For how long no packet has passed. `None` if the container has received the last payload.
+    pub(super) fn idle_time(&self, now: Now) -> Option<Duration> {
+        (!self.has(MARK_RECEIVED_LAST)).then(|| now.saturating_sub(self.last.time()))
     }
 
     /// Each container has a table of its own, so there is only one user.

@@ -1,7 +1,10 @@
-//! Reads a container's place in a Compose project from its labels.
+//! Reads a container's place in a Compose project from its labels, and the routes that make it a replica for a proxy.
 
 use std::collections::BTreeMap;
 
+use blake2::{Blake2s256, Digest};
+use serde::Serialize;
+use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::{ComposeMember, ComposeRole};
 use vxmesh_controlplane::tables::{COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL};
 
@@ -47,6 +50,23 @@ pub(crate) fn compose_member(labels: &BTreeMap<String, String>) -> Option<Compos
         working_dir: text(COMPOSE_DIRECTORY_LABEL).unwrap_or_default(),
         role,
     })
+}
+
+/// As [`compose_member`], but not for a hook or the container of `compose run`.
+pub(crate) fn compose_replica(labels: &BTreeMap<String, String>) -> Option<ComposeMember> {
+    compose_member(labels).filter(|member| member.role == ComposeRole::Replica)
+}
+
+/// The labels by which Traefik routes to a container.
+pub(crate) fn routes(labels: &BTreeMap<String, String>) -> BTreeMap<&String, &String> {
+    labels.iter().filter(|(key, _)| key.starts_with("traefik.")).into_map()
+}
+
+/// Stands for labels between hosts, which need not know them: routes can have passwords.
+pub(crate) fn hash_of(texts: &impl Serialize) -> u64 {
+    // Texts, and maps with texts as keys, cannot fail.
+    let hash: [u8; 32] = Blake2s256::digest(serde_json::to_vec(texts).unwrap_or_default()).into();
+    u64::from_be_bytes(std::array::from_fn(|at| hash[at]))
 }
 
 #[cfg(test)]

@@ -85,6 +85,7 @@ impl DockerDriver {
             name: name.to_owned(),
             aliases: joined.aliases.iter().chain(&joined.names).flatten().cloned().collect(),
             service: service.map(|service| (service, self.backend_health(described, &endpoint))),
+            is_stopping: described.is_stopping,
             labels,
             bridge_ports: container.bridge_ports(),
             compose: compose_description(&container, described.service_container.as_deref()),

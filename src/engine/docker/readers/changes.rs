@@ -28,7 +28,7 @@ pub(super) fn events_between(
     for container in &view.containers {
         let details = &container.summary.details;
         let was = old.remove(&details.id);
-        if was != Some(container) && (seen.is_some() || details.is_running()) {
+        if !was.is_some_and(|was| was.looks_like(container)) && (seen.is_some() || details.is_running()) {
             changes.push((details, actions_of_change(was.map(|was| &*was.summary), &container.summary)));
         }
     }

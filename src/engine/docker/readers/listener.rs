@@ -8,11 +8,14 @@ use std::time::Instant;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::rotation::Rotation;
 use vxmesh_controlplane::tables::Id;
 
 use super::peers::{ANSWER_TIME_LIMIT, RemoteContainer};
-use super::server;
+use super::progress::ReaderProgress;
 use super::view::{NetworkSummary, ReaderView, VisibleContainer};
+use super::{replicas, server};
+use crate::api::drain::ReaderState;
 use crate::daemon::endpoints::engine::readers::OwnNamespace;
 use crate::engine::docker::containers::summary::{ConnectedNetwork, ContainerSummary};
 use crate::engine::docker::ids::DockerNetworkId;
@@ -29,6 +32,7 @@ pub(super) struct ReaderListener {
     pub(super) namespace: OwnNamespace,
     opened_at: Instant,
     view: watch::Sender<Option<Arc<ReaderView>>>,
+    progress: ReaderProgress,
     server: AbortHandle,
 }
 
@@ -45,8 +49,9 @@ impl ReaderListener {
         let socket = tokio::net::TcpListener::from_std(socket.await?).map_err(failed("epoll refuses its socket"))?;
 
         let (view, receiver) = watch::channel(None);
-        let server = tokio::spawn(server::serve(socket, receiver)).abort_handle();
-        Ok(ReaderListener { namespace, opened_at: Instant::now(), view, server })
+        let progress = ReaderProgress::default();
+        let server = tokio::spawn(server::serve(socket, receiver, progress.clone())).abort_handle();
+        Ok(ReaderListener { namespace, opened_at: Instant::now(), view, progress, server })
     }
 
     pub(super) fn networks(&self) -> impl Iterator<Item = Id> {
@@ -78,11 +83,23 @@ impl ReaderListener {
             }
         }
 
-        let containers = visible_containers(local, remote, &shared);
-        let view = ReaderView { host: reader.host.clone(), containers, networks };
+        let mut containers = visible_containers(local, remote, &shared);
+        let withdrawn = replicas::withdraw(&mut containers);
+        self.progress.on_view(&withdrawn, Instant::now());
+
+        let view = ReaderView { host: reader.host.clone(), containers, networks, withdrawn };
         if self.view.borrow().as_deref() != Some(&view) {
             self.view.send_replace(Some(Arc::new(view)));
         }
+    }
+
+    /// Tells a drain whether the reader has stopped using those of the `replaced` endpoints that it sees.
+    pub(super) fn state(&self, replaced: &[Id]) -> ReaderState {
+        let has_moved_on = self.view.borrow().as_ref().is_some_and(|view| {
+            let mut seen = view.containers.iter().flat_map(|container| container.summary.endpoints());
+            seen.all(|id| !replaced.contains(&id) || self.progress.has_left(&id, Instant::now()))
+        });
+        ReaderState { endpoints: self.namespace.networks.keys().copied().collect(), has_moved_on }
     }
 }
 
@@ -98,17 +115,23 @@ fn bind() -> std::io::Result<TcpListener> {
     Ok(socket)
 }
 
-/// `all` containers of this `host` as readers see them. `is_ours` says whether an endpoint is on a network of vxmesh.
+/// `all` containers of this `host` as readers see them. `rotation_of` is `None` for an endpoint that is not on a network
+/// of vxmesh.
 pub(super) fn local_containers(
     all: &[Arc<ContainerSummary>],
     host: &str,
-    is_ours: impl Fn(Id) -> bool,
+    rotation_of: impl Fn(&ContainerSummary, Id) -> Option<Rotation>,
 ) -> Vec<VisibleContainer> {
     let host: Arc<str> = host.into();
-    let visible = all.iter().map(|summary| VisibleContainer {
-        summary: summary.clone(),
-        host: host.clone(),
-        has_vxmesh_endpoint: summary.details.is_running() && summary.network_owner(all).endpoints().any(&is_ours),
+    let visible = all.iter().map(|summary| {
+        let endpoints = summary.network_owner(all).endpoints().filter(|_| summary.details.is_running());
+        let rotation = endpoints.filter_map(|endpoint| rotation_of(summary, endpoint)).max();
+        VisibleContainer {
+            summary: summary.clone(),
+            host: host.clone(),
+            has_vxmesh_endpoint: rotation.is_some(),
+            rotation: rotation.unwrap_or(Rotation::Active),
+        }
     });
     visible.collect()
 }
@@ -126,8 +149,10 @@ pub(super) fn visible_containers(
 
     for RemoteContainer { details, host, endpoints } in remote {
         let mut networks = BTreeMap::new();
+        let mut rotation = Rotation::Active;
         for endpoint in endpoints {
             let Some((name, id)) = shared.get(&endpoint.network) else { continue };
+            rotation = rotation.max(endpoint.rotation);
             let addresses = endpoint.addresses.clone();
             let connected = ConnectedNetwork { id: (*id).clone(), endpoint: Some(endpoint.id), addresses };
             networks.insert((*name).clone(), connected);
@@ -138,7 +163,7 @@ pub(super) fn visible_containers(
         {
             let details = details.clone();
             let summary = Arc::new(ContainerSummary { details, network_mode, networks, ..Default::default() });
-            containers.push(VisibleContainer { summary, host: host.clone(), has_vxmesh_endpoint: true });
+            containers.push(VisibleContainer { summary, host: host.clone(), has_vxmesh_endpoint: true, rotation });
         }
     }
     containers

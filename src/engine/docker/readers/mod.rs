@@ -7,6 +7,7 @@
 //! | `listener` | one reader's socket, and its view |
 //! | `server`, `request` | HTTP with a reader, and the calls that it may make |
 //! | `view` | what a reader sees, in Docker's JSON |
+//! | `replicas`, `progress` | which containers it sees as out of rotation, and since when it knows that |
 //! | `changes` | the events that tell a reader of a new view |
 //! | `peers` | asks other hosts for their containers |
 //! | `sharing` | answers them |
@@ -18,6 +19,8 @@ mod changes;
 mod label;
 mod listener;
 mod peers;
+mod progress;
+mod replicas;
 mod request;
 mod server;
 mod sharing;
@@ -32,6 +35,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::tables::Id;
 
 use self::listener::{ReaderListener, local_containers};
 use self::peers::Peers;
@@ -41,6 +45,7 @@ use super::containers::summary::ContainerSummary;
 use super::containers::tracker::ReaderLabel;
 use super::ids::{ContainerId, DockerNetworkId};
 use super::state::DockerDriver;
+use crate::api::drain::ContainerRole;
 use crate::daemon::ContainerMessage;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::monitor::supervisor::Job;
@@ -100,6 +105,15 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
                     ContainerMessage::Changed(peer) => readers.peers.note_change(&peer),
                     ContainerMessage::Query(peer, query, reply) => {
                         _ = reply.send(readers.subscribers.answer(&docker, peer, query));
+                    }
+                    // These change nothing, so no round follows.
+                    ContainerMessage::Roles(networks, reply) => {
+                        _ = reply.send(readers.roles(&networks));
+                        continue;
+                    }
+                    ContainerMessage::Readers(replaced, reply) => {
+                        _ = reply.send(readers.listeners.values().map(|it| it.state(&replaced)).collect());
+                        continue;
                     }
                 },
             }
@@ -179,7 +193,10 @@ impl Readers {
         let summaries: Vec<_> = summaries.iter().map(|summary| self.without_lost_endpoints(summary)).collect();
         let local = self.docker.control.read_node(|node, _| {
             let host = node.machine.name_of(&node.machine.me());
-            local_containers(&summaries, &host, |endpoint| node.attachments.contains_key(&endpoint))
+            local_containers(&summaries, &host, |_, id| {
+                let endpoint = node.tables.get_endpoint(&id).filter(|_| node.attachments.contains_key(&id))?;
+                Some(node.tables.rotation(endpoint))
+            })
         });
         let remote = self.docker.control.read_node(|node, _| self.peers.containers(node));
         let networks = self.networks.as_ref().map(|listed| listed.all.clone()).unwrap_or_default();
@@ -200,6 +217,29 @@ impl Readers {
             }
         }
         kept
+    }
+
+    /// What a drain needs to know of this host's containers that have an endpoint on one of `networks`.
+    fn roles(&self, networks: &BTreeSet<Id>) -> Vec<ContainerRole> {
+        let summaries = self.docker.containers().summaries();
+        let mut roles = Vec::new();
+        for summary in summaries {
+            let (mut endpoints, mut bridges, mut is_meant) = (Vec::new(), Vec::new(), false);
+            for (name, connected) in &summary.networks {
+                let Some(endpoint) = connected.endpoint else { continue };
+                match self.docker.find_network(&connected.id) {
+                    Some(network) => {
+                        is_meant |= networks.contains(&network);
+                        endpoints.push(endpoint);
+                    }
+                    None => bridges.push(name.clone()),
+                }
+            }
+            if is_meant {
+                roles.push(replicas::role(&summary.details, endpoints, bridges));
+            }
+        }
+        roles
     }
 
     /// The problems of the running containers that have the label, but no listener.

@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::NodeState;
+use vxmesh_controlplane::rotation::Rotation;
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::limits::abridge::abridge;
@@ -78,6 +79,7 @@ pub(super) struct RemoteEndpoint {
     pub(super) id: Id,
     pub(super) network: Id,
     pub(super) addresses: Vec<IpAddr>,
+    pub(super) rotation: Rotation,
 }
 
 impl Peers {
@@ -133,7 +135,12 @@ impl Peers {
                 let records = ids.iter().filter_map(|id| node.tables.get_endpoint(id));
                 let endpoints: Vec<RemoteEndpoint> = records
                     .filter(|it| node.other_node_of(it) == Some(*host) && list.facts.networks.contains(&it.network))
-                    .map(|it| RemoteEndpoint { id: it.id, network: it.network, addresses: it.addresses.clone() })
+                    .map(|it| RemoteEndpoint {
+                        id: it.id,
+                        network: it.network,
+                        addresses: it.addresses.clone(),
+                        rotation: node.tables.rotation(it),
+                    })
                     .collect();
                 if !endpoints.is_empty() {
                     found.push(RemoteContainer { details: details.clone(), host: name.clone(), endpoints });

@@ -21,6 +21,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_datapath::core::limits::abridge::abridge;
 
 use super::changes::events_between;
+use super::progress::{EventSubscription, ReaderProgress};
 use super::request::{EventFilter, ReaderCall, RefusedCall};
 use super::view::ReaderView;
 
@@ -71,7 +72,7 @@ impl TimeBudget {
 }
 
 /// Serves a reader until this future is dropped, which also closes its connections.
-pub(super) async fn serve(listener: TcpListener, view: ViewReceiver) {
+pub(super) async fn serve(listener: TcpListener, view: ViewReceiver, progress: ReaderProgress) {
     let budget = TimeBudget(Arc::new(Mutex::new(Instant::now())));
     let mut connections = JoinSet::new();
     loop {
@@ -83,7 +84,7 @@ pub(super) async fn serve(listener: TcpListener, view: ViewReceiver) {
 
         while connections.try_join_next().is_some() {}
         if connections.len() < MAX_READER_CONNECTIONS {
-            connections.spawn(serve_connection(stream, view.clone(), budget.clone()));
+            connections.spawn(serve_connection(stream, view.clone(), progress.clone(), budget.clone()));
         } else {
             refuse_connection(stream);
         }
@@ -98,11 +99,11 @@ fn refuse_connection(stream: TcpStream) {
     _ = socket2::SockRef::from(&stream).send(answer.as_bytes());
 }
 
-async fn serve_connection(stream: TcpStream, view: ViewReceiver, budget: TimeBudget) {
+async fn serve_connection(stream: TcpStream, view: ViewReceiver, progress: ReaderProgress, budget: TimeBudget) {
     _ = stream.set_nodelay(true);
     let service = service_fn(|request| {
-        let (view, budget) = (view.clone(), budget.clone());
-        async move { Ok::<_, Infallible>(budget.spend(|| answer(&request, view, budget.clone())).await) }
+        let (view, progress, budget) = (view.clone(), progress.clone(), budget.clone());
+        async move { Ok::<_, Infallible>(budget.spend(|| answer(&request, view, &progress, budget.clone())).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -113,7 +114,7 @@ async fn serve_connection(stream: TcpStream, view: ViewReceiver, budget: TimeBud
     _ = connection.await;
 }
 
-fn answer<B>(request: &Request<B>, views: ViewReceiver, budget: TimeBudget) -> Response {
+fn answer<B>(request: &Request<B>, views: ViewReceiver, progress: &ReaderProgress, budget: TimeBudget) -> Response {
     let query = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes()).into_owned().into_map();
     let call = match ReaderCall::parse(request.method().as_str(), request.uri().path(), &query) {
         Ok(call) => call,
@@ -127,7 +128,10 @@ fn answer<B>(request: &Request<B>, views: ViewReceiver, budget: TimeBudget) -> R
         // A proxy keeps its routes after an error, but drops those that a list omits.
         (_, None) => error(500, "vxmesh has not listed the containers of all hosts yet: try again"),
         (ReaderCall::Info, Some(view)) => json_response(&info(&view)),
-        (ReaderCall::List(filter), Some(view)) => json_response(&view.list(&filter)),
+        (ReaderCall::List(filter), Some(view)) => {
+            progress.on_list(&view.withdrawn, Instant::now().into_std());
+            json_response(&view.list(&filter))
+        }
         (ReaderCall::Inspect(named), Some(view)) => match view.inspect(&named) {
             Some(container) => json_response(&container),
             None => error(404, &format!("No such container: {named}")),
@@ -137,7 +141,7 @@ fn answer<B>(request: &Request<B>, views: ViewReceiver, budget: TimeBudget) -> R
             Some(network) => json_response(&json!(network)),
             None => error(404, &format!("network {named} not found")),
         },
-        (ReaderCall::Events(filter), Some(_)) => events(views, filter, budget),
+        (ReaderCall::Events(filter), Some(_)) => events(views, filter, progress.subscribe(), budget),
     }
 }
 
@@ -159,9 +163,11 @@ fn info(view: &ReaderView) -> Value {
 
 /// Streams the events of each new view. Views that come while the client does not read are merged. The first event
 /// comes at once, because Traefik lists before it subscribes, and would miss a change in between.
-fn events(views: ViewReceiver, filter: EventFilter, budget: TimeBudget) -> Response {
+fn events(views: ViewReceiver, filter: EventFilter, subscription: EventSubscription, budget: TimeBudget) -> Response {
     let nothing_seen: Option<Arc<ReaderView>> = None;
     let lines = stream::unfold((views, filter, nothing_seen), move |(mut views, filter, mut seen)| {
+        // The stream owns the subscription, which so ends with it.
+        let _ = &subscription;
         let budget = budget.clone();
         async move {
             loop {

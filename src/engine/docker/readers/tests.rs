@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
+use vxmesh_controlplane::rotation::Rotation;
 use vxmesh_controlplane::tables::Id;
 
 use super::changes::events_between;
@@ -61,7 +62,9 @@ fn summary(name: &str, fields: Value) -> Arc<ContainerSummary> {
 /// The view of a reader on `host-a`, where all endpoints but one called `foreign` are on networks of vxmesh.
 fn view(containers: &[&Arc<ContainerSummary>]) -> ReaderView {
     let all = Vec::from_iter(containers.iter().copied().cloned());
-    let containers = local_containers(&all, "host-a", |endpoint| endpoint != ids::endpoint("foreign"));
+    let containers = local_containers(&all, "host-a", |_, endpoint| {
+        (endpoint != ids::endpoint("foreign")).then_some(Rotation::Active)
+    });
     ReaderView { host: "host-a".into(), containers, ..ReaderView::default() }
 }
 
@@ -381,6 +384,7 @@ fn a_remote_container_has_only_shared_networks_and_replaces_no_local_one() {
         details: summary(name, json!({ "/Config/Labels": { "vxmesh.host": "forged" } })).details.clone(),
         host: "host-b".into(),
         endpoints: Vec::from_iter(networks.iter().map(|&network| RemoteEndpoint {
+            rotation: Rotation::Active,
             id: network,
             network,
             addresses: vec!["10.1.0.9".parse().unwrap(), "fd00::9".parse().unwrap()],
@@ -519,7 +523,7 @@ async fn the_server_fails_until_it_has_a_view_greets_each_subscriber_and_bounds_
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (views, receiver) = watch::channel(None);
-    let server = tokio::spawn(server::serve(listener, receiver));
+    let server = tokio::spawn(server::serve(listener, receiver, Default::default()));
     let get = async |path: &str| {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: docker\r\n\r\n").as_bytes()).await.unwrap();

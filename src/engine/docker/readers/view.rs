@@ -1,6 +1,6 @@
 //! What one reader sees at a moment, and that in the JSON of Docker's API. Each field of an answer is named here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -8,7 +8,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::tables::Protocol;
+use vxmesh_controlplane::rotation::Rotation;
+use vxmesh_controlplane::tables::{Id, Protocol};
 
 use super::request::ListFilter;
 use crate::engine::containers::nullable;
@@ -25,6 +26,8 @@ pub(super) struct ReaderView {
     /// Those of the reader's own host come first.
     pub(super) containers: Vec<VisibleContainer>,
     pub(super) networks: Arc<[NetworkSummary]>,
+    /// The endpoints of the containers that are shown as unhealthy because they are out of rotation.
+    pub(super) withdrawn: BTreeSet<Id>,
 }
 
 /// What Docker says of a container, and what only vxmesh knows of it.
@@ -35,6 +38,8 @@ pub(super) struct VisibleContainer {
     pub(super) host: Arc<str>,
     /// Whether it runs in a network namespace that has an endpoint on a network of vxmesh.
     pub(super) has_vxmesh_endpoint: bool,
+    /// That of those endpoints.
+    pub(super) rotation: Rotation,
 }
 
 /// All that a reader can learn of a network of its host.
@@ -68,6 +73,11 @@ impl ReaderView {
 }
 
 impl VisibleContainer {
+    /// Whether a reader gets the same answers for both. It sees the rotation only through the health.
+    pub(super) fn looks_like(&self, other: &VisibleContainer) -> bool {
+        *self == VisibleContainer { rotation: self.rotation, ..other.clone() }
+    }
+
     /// Whether Docker calls the container running, and lists it by default. That includes one that waits for its
     /// restart.
     fn counts_as_running(&self) -> bool {
@@ -97,7 +107,7 @@ impl VisibleContainer {
 
 /// Whether a label could be mistaken for [`HOST_LABEL`]. Prometheus turns all punctuation in a key into `_`, so
 /// `vxmesh-host` would overwrite it there.
-fn passes_for_host_label(key: &str) -> bool {
+pub(super) fn passes_for_host_label(key: &str) -> bool {
     let separator = key.strip_prefix("vxmesh").and_then(|rest| rest.strip_suffix("host"));
     separator.and_then(|it| it.parse::<char>().ok()).is_some_and(|it| !it.is_ascii_alphanumeric())
 }

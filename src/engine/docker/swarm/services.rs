@@ -256,7 +256,7 @@ fn drained_backends(tables: &Tables, service: &Id, stopping: &[&SwarmTask]) -> V
 
 fn is_ready(tables: &Tables, backend: &EndpointRecord) -> bool {
     let is_healthy = backend.service.as_ref().is_some_and(|membership| membership.standing == BackendHealth::Ready);
-    is_healthy && !tables.host_state(backend).is_down() && !tables.is_drained(backend)
+    is_healthy && !tables.host_state(backend).is_down() && tables.takes_new_clients(backend)
 }
 
 /// Gives the endpoints of tasks that are about to stop weight 0, and so no new connections. Returns the fault if they

@@ -1,13 +1,14 @@
 //! A container's links: `--link`, or Compose's `links`.
 //!
 //! They come before all networks. Docker's resolver knows them too, so a link never changes who answers. Where we do,
-//! it chooses the containers.
+//! it chooses the containers. The exception is a link with a target that takes no new clients, which Docker cannot know.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use vxmesh_controlplane::dns::name_in_address_query;
 use vxmesh_controlplane::node::NamespaceId;
+use vxmesh_controlplane::rotation::Rotation;
 
 use super::{
     ComposeService, DescribedContainers, EndpointZone, EngineContainer, EngineNames, JoinedNetwork, is_backend_behind,
@@ -25,6 +26,13 @@ struct Link<'a> {
     networks: Vec<&'a JoinedNetwork>,
 }
 
+/// Where a link leads.
+struct LinkAnswer {
+    addresses: Vec<IpAddr>,
+    /// Whether Docker's resolver would give a container that takes no new clients.
+    differs_from_docker: bool,
+}
+
 impl EngineNames {
     /// If `query` asks for the alias of one of the container's links, alone or as `alias.network`, returns the
     /// addresses of its targets. They are empty while the targets are down: the name then does not exist. `None` also
@@ -33,6 +41,15 @@ impl EngineNames {
     /// A target is always a container of this host, as in Docker. In the cluster, its name may also be that of
     /// another host's replica, or another project's alias.
     pub(in crate::host::dns) fn resolve_link(&self, sandbox: NamespaceId, query: &[u8]) -> Option<Vec<IpAddr>> {
+        self.link_answer(sandbox, query).map(|answer| answer.addresses)
+    }
+
+    /// Whether `query` asks for the alias of a link, and Docker's resolver would give the right containers for it.
+    pub(in crate::host::dns) fn is_link_as_in_docker(&self, sandbox: NamespaceId, query: &[u8]) -> bool {
+        self.link_answer(sandbox, query).is_some_and(|answer| !answer.differs_from_docker)
+    }
+
+    fn link_answer(&self, sandbox: NamespaceId, query: &[u8]) -> Option<LinkAnswer> {
         let described = self.described.borrow();
         let sandboxes = self.sandboxes.load();
         let ours: Vec<&EndpointZone> = sandboxes.get(&sandbox)?.iter().collect();
@@ -55,9 +72,8 @@ impl EngineNames {
             if linked.iter().any(|(container, _)| is_backend_behind(container, alias, &ours)) {
                 continue;
             }
-            let addresses: Vec<_> = linked.iter().flat_map(|(_, place)| &place.addresses).copied().collect();
-            if !addresses.is_empty() {
-                return Some(addresses);
+            if let Some(answer) = self.answer_with(&linked) {
+                return Some(answer);
             }
             is_target_down |= !linked.is_empty();
         }
@@ -68,7 +84,23 @@ impl EngineNames {
             return None;
         }
         let on_bridge = client.networks.iter().filter(lacks_link).find_map(|it| described.addresses_on(it, &name));
-        Some(on_bridge.unwrap_or_default())
+        Some(LinkAnswer { addresses: on_bridge.unwrap_or_default(), differs_from_docker: false })
+    }
+
+    /// The addresses of the `linked` containers that take new clients, or else of those that drain. `None` if all are
+    /// down.
+    fn answer_with(&self, linked: &[NetworkMember<'_>]) -> Option<LinkAnswer> {
+        let out_of_rotation = self.out_of_rotation.load();
+        let rotation =
+            |place: &JoinedNetwork| out_of_rotation.get(&place.endpoint).copied().unwrap_or(Rotation::Active);
+        let running = || linked.iter().map(|(_, place)| *place).filter(|place| !place.addresses.is_empty());
+        let best = running().map(rotation).min()?;
+
+        let chosen = running().filter(|place| rotation(place) == best);
+        Some(LinkAnswer {
+            addresses: chosen.flat_map(|place| &place.addresses).copied().collect(),
+            differs_from_docker: running().any(|place| rotation(place) != best),
+        })
     }
 
     /// Records what a link needs to know of a container while that is down. `None` if it has been removed.

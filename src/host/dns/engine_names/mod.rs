@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use vxmesh_controlplane::dns::{DnsZone, name_in_address_query};
 use vxmesh_controlplane::node::{NamespaceId, NodeState};
+use vxmesh_controlplane::rotation::Rotation;
 use vxmesh_controlplane::tables::Id;
 
 pub(crate) use self::container::{ComposeService, EngineContainer, JoinedNetwork};
@@ -69,12 +70,19 @@ struct DescribedContainers {
 pub(crate) struct EngineNames {
     described: watch::Sender<DescribedContainers>,
     sandboxes: ArcSwap<BTreeMap<NamespaceId, Vec<EndpointZone>>>,
+    /// This host's endpoints that take no new clients.
+    out_of_rotation: ArcSwap<BTreeMap<Id, Rotation>>,
     started: Instant,
 }
 
 impl Default for EngineNames {
     fn default() -> EngineNames {
-        EngineNames { described: watch::Sender::default(), sandboxes: ArcSwap::default(), started: Instant::now() }
+        EngineNames {
+            described: watch::Sender::default(),
+            sandboxes: ArcSwap::default(),
+            out_of_rotation: ArcSwap::default(),
+            started: Instant::now(),
+        }
     }
 }
 
@@ -131,9 +139,13 @@ impl EngineNames {
     /// Replaces the zones of each sandbox. `zones` has them by the network's id.
     pub(super) fn publish(&self, node: &NodeState, zones: &BTreeMap<Id, Arc<DnsZone>>) {
         let mut sandboxes: BTreeMap<NamespaceId, Vec<EndpointZone>> = BTreeMap::new();
+        let mut out_of_rotation = BTreeMap::new();
         for (id, attachment) in &node.attachments {
             let Some(endpoint) = node.tables.get_endpoint(id) else { continue };
             let Some(zone) = zones.get(&endpoint.network) else { continue };
+            if !node.tables.takes_new_clients(endpoint) {
+                out_of_rotation.insert(*id, node.tables.rotation(endpoint));
+            }
 
             let is_ordered = attachment.engine && !zone.is_of_swarm();
             let endpoints = sandboxes.entry(attachment.namespace).or_default();
@@ -145,6 +157,7 @@ impl EngineNames {
             });
         }
         self.sandboxes.store(Arc::new(sandboxes));
+        self.out_of_rotation.store(Arc::new(out_of_rotation));
     }
 
     /// Whether Docker's resolver must answer a query, although we have an answer. Only queries for addresses

@@ -162,7 +162,7 @@ impl ContainerRecord {
         self.inspection.want_now();
     }
 
-    /// Begins to drain the container if this signal stops it: its service then sends it no new connections.
+    /// Begins to drain the container if this signal stops it: it then gets no new clients.
     fn on_signal(&mut self, signal: i32, now: Instant) {
         let own_signal = self.last_seen.as_ref().and_then(|container| signal_number(&container.config.stop_signal));
         if CONTAINER_STOP_SIGNALS.contains(&signal) || own_signal == Some(signal) {

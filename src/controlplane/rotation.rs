@@ -1,0 +1,21 @@
+//! Whether a container takes new clients. Services, DNS and the readers of Docker's API all go by this.
+
+use serde::{Deserialize, Serialize};
+
+/// [`Tables::rotation`](crate::tables::Tables::rotation) decides it. Health is another question, since it counts in DNS
+/// only for services: the members of a cluster such as etcd must find each other before they are healthy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Rotation {
+    Active,
+    /// It finishes its requests. A name or a proxy's route keeps it only if nothing else is left.
+    Draining,
+}
+
+/// What an endpoint's host says of its place in the rotation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RotationMarks {
+    /// Its container has got its stop signal.
+    pub is_stopping: bool,
+    /// By `vxmesh endpoint drain`.
+    pub is_drained: bool,
+}
