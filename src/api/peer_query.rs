@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
+use vxmesh_controlplane::node::ClaimKey;
 use vxmesh_controlplane::tables::Id;
 
 use super::capture::{CaptureOptions, CaptureRequest};
@@ -72,6 +73,8 @@ pub(crate) enum PeerQuery {
     Containers(ContainerQuery),
     /// Says that the sender's last answer to [`PeerQuery::Containers`] is outdated. Returns `null`.
     ContainersChanged,
+    /// Returns the [`KnownClaim`](vxmesh_controlplane::node::KnownClaim)s to `keys`.
+    NameClaims { keys: Vec<ClaimKey> },
     /// Has the receiver put its rules in force in its containers' namespaces. Returns its [`EnforcementReport`]s.
     EnforceRules,
     /// Returns the name of a network of Docker's own that both of some pair of the receiver's endpoints are on, or

@@ -44,7 +44,7 @@ impl Availability {
 
     /// Whether the endpoint only keeps its names from meaning something else.
     pub(super) fn only_reserves(self) -> bool {
-        self.host.is_gone()
+        self.host.is_gone() || self.rotation == Rotation::Standby
     }
 
     /// Clients get those addresses of a name that have the lowest value. The host counts first: a container that drains
@@ -68,8 +68,8 @@ impl EndpointNames {
         EndpointNames { addresses: CowMap::new(seed), pointers: RankedMap::new(seed) }
     }
 
-    /// If two endpoints claim an address, its name is that of the lower `rank`. An endpoint whose host is gone only
-    /// reserves its names, and has no reverse records.
+    /// If two endpoints claim an address, its name is that of the lower `rank`. An endpoint that only reserves its
+    /// names has no reverse records.
     pub(crate) fn add(&mut self, availability: Availability, rank: u32, endpoint: ZoneEndpoint<'_>) {
         let own: Arc<str> = endpoint.name.into();
         for name in endpoint.names() {

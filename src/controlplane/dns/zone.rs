@@ -112,7 +112,7 @@ impl FoundName<'_> {
         self.candidates().filter(move |(_, availability)| Some(availability.preference()) == best).map(|(ip, _)| ip)
     }
 
-    /// Whether only containers whose hosts are gone have the name.
+    /// Whether the name is only that of standbys, and of containers whose hosts are gone.
     pub(super) fn is_only_reserved(self) -> bool {
         self.services.offers.is_empty() && self.endpoints.iter().all(|(_, availability)| availability.only_reserves())
     }
@@ -202,6 +202,11 @@ impl DnsZone {
     /// Whether an endpoint or a service has `name`, which is in lower case.
     pub fn has(&self, name: &str) -> bool {
         self.find(name).is_some()
+    }
+
+    /// The addresses that a client gets for `name`, which is in lower case.
+    pub fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
+        self.find(name).into_iter().flat_map(FoundName::addresses).collect()
     }
 
     /// Whether `name`, which is in lower case, is the name or an alias of the service called `service`.

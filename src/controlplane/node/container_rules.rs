@@ -93,8 +93,11 @@ impl NodeState {
 
     fn write_endpoint(&mut self, now: Now, endpoint: &EndpointRecord) {
         let key = EntryKey::Endpoint(self.machine.me(), endpoint.network, endpoint.id);
-        self.machine.write(now, key, Some(EntryBody::Endpoint(endpoint.entry())));
+        let endpoint = &self.with_verdict(endpoint);
+
+        // The extensions are sent first, or a proxy could take a new standby for an ordinary container.
         records::write_endpoint_extensions(&mut self.machine, now, endpoint.network, endpoint.id, Some(endpoint));
+        self.machine.write(now, key, Some(EntryBody::Endpoint(endpoint.entry())));
         self.release_addresses(endpoint);
     }
 

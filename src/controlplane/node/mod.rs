@@ -16,6 +16,7 @@
 //! | `range_request` | retries commands that need address ranges from other nodes |
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
 //! | `availability` | drained nodes and endpoints |
+//! | `claim_table`, `claims`, `claim_rounds`, `claim_conflicts` | which host's database has its names |
 //! | `swarms` | which swarm of Docker has a network, and which nodes manage it |
 //! | `stand_ins` | the names and hosts of the networks that stand in for Docker's bridges |
 //! | `scratch` | a copy of the records, on which commands are tried |
@@ -42,6 +43,10 @@ mod allocation;
 mod allowlist;
 mod attachment;
 mod availability;
+mod claim_conflicts;
+mod claim_rounds;
+mod claim_table;
+mod claims;
 mod compose_rules;
 mod compose_table;
 mod container_identity;
@@ -94,6 +99,11 @@ use vxmesh_datapath::core::peer_guard::TagLock;
 
 pub(crate) use self::allocation::lowest_address;
 pub use self::attachment::{Attachment, BridgePorts, EngineLabels, LabelledBackend, NamespaceId, NeighbourEffect};
+pub use self::claim_conflicts::{NameConflict, NameConflictKind};
+pub use self::claim_rounds::{ClaimAnswers, ClaimRound, KnownClaim};
+use self::claim_table::ClaimTable;
+pub use self::claim_table::{ClaimKey, ClaimStanding, NameClaim, REPLICAS_LABEL, claim_id, declares_replicas};
+pub use self::claims::ClaimRequest;
 pub use self::compose_rules::ComposeContainer;
 pub use self::compose_table::{ComposeMember, ComposeRole, ComposeRow, ComposeTable};
 pub use self::container_identity::ContainerIdentity;
@@ -153,9 +163,10 @@ pub struct NodeState {
     pair_tags: BTreeMap<NodeId, MemberTag>,
     /// How each member's endpoints are in the tables. `None` if they may differ.
     shown: BTreeMap<NodeId, Option<NodePresence>>,
-    /// Networks, services, and ranges and endpoints of this node, that have changed, and may need further writes.
+    /// Networks, services, and ranges, endpoints and claims of this node, that have changed, and may need further writes.
     unsettled: BTreeSet<EntryKey>,
     rules: RuleFollower,
+    claims: ClaimTable,
     /// The running command has asked its peers for VNIs or subnets in vain.
     must_use_own_ranges: bool,
     /// The results of [`NodeState::draw_ipv6_subnet`] that no network has yet.
@@ -239,6 +250,7 @@ impl NodeState {
             shown: BTreeMap::new(),
             unsettled: BTreeSet::new(),
             rules: RuleFollower::default(),
+            claims: ClaimTable::default(),
             before: UndoLog::default(),
             changes: DirtyRecords::default(),
         }

@@ -7,6 +7,7 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::hidden_hosts;
 
 use super::availability::DrainedNode;
+use super::claim_table::{ClaimKey, ClaimTable};
 use super::network_edits::{self, LabelEdit};
 use super::rule_entries::EndpointLabels;
 use super::service_edits::ServiceEdit;
@@ -65,7 +66,11 @@ impl NodeState {
                 EntryKey::OwnedRanges(_, IpamResource::Pool(id, _)) => {
                     network_edits::settle_ranges(machine, now, id, false)
                 }
-                _ => {}
+                _ => {
+                    if let Some((claim, _)) = ClaimKey::of_entry(&key) {
+                        self.settle_claim(now, claim);
+                    }
+                }
             }
         }
         self.pass_on_late_rules(now);
@@ -91,6 +96,11 @@ impl NodeState {
         let mut record_keys = BTreeSet::new();
         for &key in changed {
             record_keys.insert(records::edited(&self.machine, key).unwrap_or_else(|| records::subject(key)));
+        }
+        for (claim, node) in changed.iter().filter_map(ClaimKey::of_entry) {
+            record_keys.extend(self.index_claim(claim, node));
+            // This wakes the readers of Docker's API, which follow the holder's routes, and this host's verdicts.
+            self.stale = true;
         }
         for key in record_keys {
             self.apply_record(now, key);
@@ -199,6 +209,7 @@ impl NodeState {
 
         self.tables.forget_vips();
         self.rules.clear(&mut self.tables);
+        self.claims = ClaimTable::default();
         self.remote_nodes.clear();
         self.shown.clear();
         self.tables.forget_paths();
@@ -344,6 +355,7 @@ impl NodeState {
         if let Some((membership, health)) = endpoint.service.as_mut().zip(machine.reported_health(&owner.key(id))) {
             membership.standing = health;
         }
+        endpoint.marks.stands_by |= self.has_lost_grant(node, &endpoint);
         Some(endpoint)
     }
 

@@ -19,8 +19,8 @@ use crate::cluster::extensions::{AllowedAddresses, ExtensionContent};
 use crate::cluster::state::ClusterState;
 use crate::rotation::RotationMarks;
 use crate::tables::{
-    EndpointBody, EndpointLocation, EndpointRecord, EngineServiceState, Id, MAX_PUBLISHED_PORTS, NetworkBody,
-    NetworkRecord, PORTS_PER_ENTRY, PortRange, Published, ServiceBody, ServiceRecord,
+    EndpointBody, EndpointLocation, EndpointRecord, EngineServiceState, Id, MAX_ENGINE_ALIASES, MAX_PUBLISHED_PORTS,
+    NetworkBody, NetworkRecord, PORTS_PER_ENTRY, PortRange, Published, ServiceBody, ServiceRecord, check_name,
 };
 
 /// The key of the entry that an extension adds to. Any other key stands for itself.
@@ -149,21 +149,24 @@ pub(super) fn endpoint(
     holder: EndpointLocation,
 ) -> EndpointRecord {
     let further = overflow_ports(machine, Some(node), Realm::Network(network), id);
-    let EndpointRotation { is_stopping, is_drained } = EndpointRotation::read(machine, node, network, id);
+    let EndpointRotation { is_stopping, is_drained, claim, withheld } =
+        EndpointRotation::read(machine, node, network, id);
+    let marks = RotationMarks { is_stopping, is_drained, claim, stands_by: withheld.is_some() };
+    let (name, aliases) = withheld.unwrap_or_else(|| (body.name.clone(), body.aliases.clone()));
     EndpointRecord {
         id,
         network,
-        name: body.name.clone(),
+        name,
         mac: body.mac,
         addresses: body.addresses.clone(),
-        aliases: body.aliases.clone(),
+        aliases,
         created: body.created.clone(),
         service: body.service.clone(),
         default_route: body.default_route,
         container: body.container.clone(),
         published: body.published.iter().cloned().chain(further).collect(),
         allowed: machine.allowed(node, network, id),
-        marks: RotationMarks { is_stopping, is_drained },
+        marks,
         holder,
         silent: false,
     }
@@ -195,6 +198,9 @@ pub(super) fn write_endpoint_extensions(
 struct EndpointRotation {
     is_stopping: bool,
     is_drained: bool,
+    claim: Option<Id>,
+    /// The name and the aliases of a standby, which its entry lacks.
+    withheld: Option<(String, Vec<String>)>,
 }
 
 impl ExtensionContent for EndpointRotation {
@@ -203,14 +209,25 @@ impl ExtensionContent for EndpointRotation {
 
 impl EndpointRotation {
     fn of(endpoint: &EndpointRecord) -> Option<EndpointRotation> {
-        let RotationMarks { is_stopping, is_drained } = endpoint.marks;
-        Some(EndpointRotation { is_stopping, is_drained }).filter(|it| *it != EndpointRotation::default())
+        let RotationMarks { is_stopping, is_drained, claim, stands_by } = endpoint.marks;
+        let withheld = stands_by.then(|| (endpoint.name.clone(), endpoint.aliases.clone()));
+        Some(EndpointRotation { is_stopping, is_drained, claim, withheld })
+            .filter(|it| *it != EndpointRotation::default())
     }
 
     /// A host that has gone back to an earlier release leaves its extensions behind, and cannot end what they say.
     fn read(machine: &ClusterState, node: NodeId, network: Id, id: Id) -> EndpointRotation {
         let found = machine.addition(Some(node), Realm::Network(network), id);
-        found.filter(|_| machine.release_of(&node) >= Release::WITH_ROTATION).unwrap_or_default()
+        found
+            .filter(|it: &EndpointRotation| it.is_valid() && machine.release_of(&node) >= Release::WITH_ROTATION)
+            .unwrap_or_default()
+    }
+
+    /// Nobody has checked the names, as each host does for those of an entry.
+    fn is_valid(&self) -> bool {
+        self.withheld.as_ref().is_none_or(|(name, aliases)| {
+            aliases.len() <= MAX_ENGINE_ALIASES + 1 && aliases.iter().chain([name]).all(|it| check_name("", it).is_ok())
+        })
     }
 }
 
@@ -285,8 +302,9 @@ mod tests {
         assert_eq!(body(&ports), EntryBody::Extension(vec![1, 1, 0xb0, 0xea, 1, 80, 1, 0, 0, 0xd0, 15]));
         let rate = EndpointRate { egress: None, ingress: "1kbit".parse().ok() };
         assert_eq!(body(&rate), EntryBody::Extension(vec![0, 1, 0xe8, 7]));
-        let rotation = EndpointRotation { is_stopping: false, is_drained: true };
-        assert_eq!(body(&rotation), EntryBody::Extension(vec![0, 1]));
+        let withheld = Some(("a".to_owned(), vec!["b".to_owned()]));
+        let rotation = EndpointRotation { is_stopping: false, is_drained: true, claim: None, withheld };
+        assert_eq!(body(&rotation), EntryBody::Extension(vec![0, 1, 0, 1, 1, b'a', 1, 1, b'b']));
         let engine = EngineServiceState { is_dormant: true, stopping: [[7; 8]].into(), ..Default::default() };
         let of_0_3 = [1, 0, 0, 1, 7, 7, 7, 7, 7, 7, 7, 7];
         assert_eq!(read(&of_0_3), Some(engine.clone()));

@@ -68,9 +68,11 @@ impl EndpointRecord {
 
     /// Whether it takes new clients, if the hosts in `drained` take none.
     pub(super) fn rotation(&self, drained: &BTreeSet<EndpointLocation>) -> Rotation {
-        let RotationMarks { is_stopping, is_drained } = self.marks;
+        let RotationMarks { is_stopping, is_drained, stands_by, .. } = self.marks;
         let leaves_service = self.service.as_ref().is_some_and(|it| it.standing == BackendHealth::Draining);
-        if is_stopping || is_drained || leaves_service || drained.contains(&self.holder) {
+        if stands_by {
+            Rotation::Standby
+        } else if is_stopping || is_drained || leaves_service || drained.contains(&self.holder) {
             Rotation::Draining
         } else {
             Rotation::Active

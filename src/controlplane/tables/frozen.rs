@@ -132,12 +132,18 @@ impl ServiceRecord {
 
 impl EndpointRecord {
     /// The endpoint as its own entry has it, with the first [`PORTS_PER_ENTRY`] published ports.
+    ///
+    /// A standby's has no names, so that a host which knows no standbys gives them out neither.
     pub fn entry(&self) -> EndpointBody {
+        let (name, aliases) = match self.marks.stands_by {
+            true => (self.id.short(), Vec::new()),
+            false => (self.name.clone(), self.aliases.clone()),
+        };
         EndpointBody {
-            name: self.name.clone(),
+            name,
             mac: self.mac,
             addresses: self.addresses.clone(),
-            aliases: self.aliases.clone(),
+            aliases,
             created: self.created.clone(),
             service: self.service.clone(),
             default_route: self.default_route,

@@ -13,6 +13,9 @@ pub const SERVICE_LABEL: &str = "vxmesh.service";
 /// names. [`SERVICE_LABEL`] does not tell that: it may be an image's.
 pub const BACKEND_OF_LABEL: &str = "vxmesh.backend-of";
 
+/// With the project's label, it tells which containers of Compose are replicas.
+pub const COMPOSE_SERVICE_LABEL: &str = "com.docker.compose.service";
+
 /// A clone shares all labels, so the observer of traffic can take one after each change.
 #[derive(Clone, Debug)]
 pub struct EndpointLabels(CowMap<Id, Arc<Labels>>);

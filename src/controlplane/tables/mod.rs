@@ -78,7 +78,7 @@ pub use endpoint::{EndpointLocation, EndpointRecord, NewEndpoint, Origin, Sandbo
 pub use frozen::{EndpointBody, NetworkBody, ServiceBody};
 pub use index::EndpointsByAddress;
 pub use isolation::{ENCRYPTED_INGRESS_NETWORK, INGRESS_NETWORK};
-pub use labels::{BACKEND_OF_LABEL, EndpointLabels, SERVICE_LABEL};
+pub use labels::{BACKEND_OF_LABEL, COMPOSE_SERVICE_LABEL, EndpointLabels, SERVICE_LABEL};
 pub use limits::check_list_lengths;
 pub use name::{MAX_NAME_LEN, check_ifname, check_name, check_node_name};
 pub use network::{

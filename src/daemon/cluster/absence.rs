@@ -121,12 +121,14 @@ impl Control {
         let policies: Vec<_> = endpoints.iter().map(|(endpoint, _)| self.lock().node.policy_of(&endpoint.id)).collect();
 
         // Start over with the new identity, in the same cluster: the tag is the cluster's id. Take along the rules that
-        // are kept (parked) for containers that have left a network, since peers drop them with the old node.
+        // are kept (parked) for containers that have left a network, since peers drop them with the old node. The
+        // same goes for its claims to names.
         let joined = self.change(|state| {
             let tag = state.cluster.tag.0;
-            let parked = state.node.parked_entries();
+            let (parked, claims) = (state.node.parked_entries(), state.node.own_claims());
             self.restart_cluster_state(state, StoredIdentity { tag, ..newcomer }, entries)?;
             state.node.adopt_parked(self.now(), parked);
+            state.node.adopt_claims(self.now(), claims);
             Ok(())
         });
         if let Err(error) = joined {

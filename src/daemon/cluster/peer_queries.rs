@@ -7,6 +7,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::cluster::rpc::RpcResponse;
+use vxmesh_controlplane::tables::check_list_lengths;
 
 use crate::daemon::Control;
 use crate::daemon::components::direct_clients::{backend_clients, directly_used};
@@ -68,6 +69,11 @@ impl Control {
             // Readers of Docker's API.
             PeerQuery::Containers(query) => json(self.answer_container_query(peer, query).await),
             PeerQuery::ContainersChanged => self.note_changed_containers(peer).and_then(json),
+
+            // The names of databases.
+            PeerQuery::NameClaims { keys } => check_list_lengths([("claims", keys.len())])
+                .map_err(Error::from)
+                .and_then(|()| json(self.lock().node.known_claims(&keys))),
 
             // Draining.
             PeerQuery::SetDrained { drained } => blocking(move || control.set_drained(drained).and_then(json)).await,

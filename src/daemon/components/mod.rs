@@ -8,6 +8,7 @@
 //! | `reattach` | reattaches restarted containers |
 //! | `observer`, `policy_events` | local traffic: statistics, flow log, packet captures, refused connections |
 //! | `health`, `drain`, `direct_clients` | health checks and connection draining of backends |
+//! | `name_claims` | finds out whether this host's databases may have their names |
 //! | `seal` | encrypted networks: keys and sessions |
 //! | `uplink` | applies `--uplink`, and names who fills a full uplink |
 //! | `rates` | names the containers that their own bandwidth limit holds back |
@@ -21,6 +22,7 @@ pub(super) mod dns;
 pub(super) mod drain;
 pub(super) mod edge;
 pub(super) mod health;
+pub(super) mod name_claims;
 pub(super) mod observer;
 pub(super) mod policy_events;
 pub(super) mod privileges;

@@ -78,6 +78,7 @@ fn why_out_of_rotation(tables: &Tables, id: &Id) -> Option<&'static str> {
     let endpoint = tables.get_endpoint(id)?;
     match tables.rotation(endpoint) {
         Rotation::Active => None,
+        Rotation::Standby => Some("it has a volume, and stands by: see `vxmesh status`"),
         Rotation::Draining if endpoint.marks.is_drained => Some("its container is drained"),
         Rotation::Draining if tables.is_on_drained_host(endpoint) => Some("its host is drained"),
         Rotation::Draining => Some("it is about to stop or be detached, or is paused"),

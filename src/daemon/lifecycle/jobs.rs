@@ -8,7 +8,7 @@ use vxmesh_datapath::workers::DataplaneEvent;
 
 use crate::daemon::Control;
 use crate::daemon::cluster::{absence, diagnose, parking, rejoin, survey};
-use crate::daemon::components::{policy_events, watchdog};
+use crate::daemon::components::{name_claims, policy_events, watchdog};
 use crate::daemon::endpoints::socket_watch::SocketWatches;
 use crate::daemon::monitor::problem::{ProblemSource, codes};
 use crate::daemon::monitor::supervisor::Job;
@@ -41,6 +41,8 @@ pub(in crate::daemon) fn start(control: &Arc<Control>, events: Receiver<Dataplan
     tokio::spawn(rejoin::run(control.clone()));
     // Look for other clusters with the same token.
     tokio::spawn(survey::run(control.clone()));
+    // Ask the other hosts whether this one's databases may have their names.
+    tokio::spawn(name_claims::run(control.shared.clone()));
     // Record the data plane's reports about connections.
     tokio::spawn(control.observer.clone().follow_reports());
 

@@ -197,6 +197,7 @@ impl DaemonShared {
         self.dataplane.replan();
         self.names_changed.notify_one();
         self.endpoints_changed.notify_one();
+        self.claims_changed.notify_one();
     }
 
     /// Blocks until change `number` is on disk. Group commit: the first waiter writes for all.

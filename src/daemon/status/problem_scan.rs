@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use crate::api;
 use crate::daemon::commands::{service, view};
-use crate::daemon::components::seal;
+use crate::daemon::components::{name_claims, seal};
 use crate::daemon::endpoints::restore;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::state::DaemonState;
@@ -78,6 +78,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
         found.push(codes::resolv_conf_unrestored(file.display(), why));
     }
     found.extend(view::without_names(control, state));
+    found.extend(name_claims::problems(&state.node));
     found
 }
 

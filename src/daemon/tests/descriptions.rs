@@ -52,6 +52,7 @@ fn describe(control: &Control, service: &ContainerService, labels: ContainerLabe
         labels,
         bridge_ports: Vec::new(),
         compose: None,
+        claim: None,
     };
     control.describe(&ENDPOINT, &told)
 }

@@ -254,6 +254,7 @@ impl DnsServer {
         self.service.engine_names.publish(node, &zones);
         self.publish_known_names(&node.tables);
         self.service.publish(views);
+        self.service.engine_names.publish_undecided_names(node);
         self.service.set_own_resolvers(own_resolvers(node));
         self.update_pauses(node);
     }

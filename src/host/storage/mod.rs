@@ -14,3 +14,4 @@ pub(crate) mod engine_ports;
 pub(crate) mod flow_log_file;
 pub mod flows;
 pub mod store;
+pub(crate) mod upgrade_time;

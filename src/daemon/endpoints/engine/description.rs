@@ -3,9 +3,11 @@
 //! They are one change, because the host at which a client enters may have to obey a backend's rules. If the backend
 //! were ready before them, that host would forward clients whom they refuse.
 
+use std::collections::BTreeSet;
+
 use vxmesh_controlplane::node::{
-    BridgePorts, ComposeContainer, ComposeMember, EndpointPolicy, EngineLabels, GivenSettings, LabelledBackend,
-    NodeState,
+    BridgePorts, ClaimRequest, ComposeContainer, ComposeMember, EndpointPolicy, EngineLabels, GivenSettings,
+    LabelledBackend, NodeState,
 };
 use vxmesh_controlplane::tables::{EndpointRecord, Id, Refusal, ServiceMembership};
 use vxmesh_datapath::core::Now;
@@ -33,6 +35,8 @@ pub(crate) struct ContainerDescription {
     /// The ports that the engine itself publishes.
     pub(crate) bridge_ports: Vec<BridgePorts>,
     pub(crate) compose: Option<ComposeDescription>,
+    /// If it has state, so that only one host's container may have its names.
+    pub(crate) claim: Option<ClaimRequest>,
 }
 
 /// What decides which rules a container of Compose inherits, and which it passes on.
@@ -185,6 +189,12 @@ impl Control {
                 // A drained container stays drained on a network to which it is connected later.
                 known.marks.is_drained = state.node.container_endpoints(id).iter().any(|it| it.marks.is_drained);
             }
+            let claim = told.claim.as_ref().filter(|claim| claim.networks.contains(&known.network));
+            known.marks.claim = claim.map(|claim| claim.id);
+            if let Some(claim) = claim {
+                state.node.claim_names(self.now(), claim);
+            }
+
             if state.node.attachments.get(id).is_some_and(|attachment| attachment.bridge_ports != told.bridge_ports) {
                 state.node.change_attachment(id, |attachment| attachment.bridge_ports = told.bridge_ports.clone());
             }
@@ -202,6 +212,17 @@ impl Control {
             }
             Ok(publish_described(&mut state.node, self.now(), known, told, given)?)
         })
+    }
+
+    /// Ends this host's claims to the names of the Compose services with these ids.
+    pub(crate) fn release_claims(&self, ids: &BTreeSet<Id>) {
+        self.change_nowait(|state| state.node.release_claims(self.now(), ids));
+    }
+
+    /// Whether a container that was `created` at this time, in nanoseconds since 1970, is older than claims here.
+    pub(crate) fn predates_upgrade(&self, created: u64) -> bool {
+        let me = self.lock().node.machine.me();
+        self.upgrade_time.is_some_and(|upgrade| upgrade.node == me && created < upgrade.unix_nanos)
     }
 
     /// Records a stopped container of Compose, with this id and name, whose rules an earlier version has kept.

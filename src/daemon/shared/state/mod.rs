@@ -58,6 +58,7 @@ use crate::host::process::fd_store::FdStore;
 use crate::host::sandbox::netns::Namespace;
 use crate::host::storage::engine_ports::EnginePorts;
 use crate::host::storage::store::{self, Store};
+use crate::host::storage::upgrade_time::UpgradeTime;
 
 /// The daemon's shared parts: the locked state, the disk and the data plane.
 #[derive(Debug)]
@@ -67,6 +68,7 @@ pub struct DaemonShared {
     /// The namespace that the daemon runs in.
     pub(in crate::daemon) own: Namespace,
     pub(in crate::daemon) started: Instant,
+    pub(in crate::daemon) upgrade_time: Option<UpgradeTime>,
     pub(in crate::daemon) store: Store,
     pub(in crate::daemon) writer: JournalWriter,
     /// Keeps TAPs and sockets open for the next daemon. Its calls may block.
@@ -90,6 +92,8 @@ pub struct DaemonShared {
     pub(in crate::daemon) names_changed: Notify,
     /// Wakes the task that serves readers of Docker's API, after any host's endpoints may have changed.
     pub(crate) endpoints_changed: Notify,
+    /// Wakes the task that reaches the verdicts on claims to names.
+    pub(in crate::daemon) claims_changed: Notify,
     /// Wakes the task that parks a hidden host's connections, after members have come or gone.
     pub(in crate::daemon) relays_changed: Notify,
     /// The connections that hidden hosts keep here.
@@ -323,6 +327,7 @@ impl DaemonShared {
         tables.restore(store.all(store::VTEPS)?.into_iter().map(|(_, record)| record));
         let started = Instant::now();
         let (cluster, machine) = ClusterRuntime::open(&store, &options, &underlay, started.elapsed())?;
+        let upgrade_time = if options.docker.is_some() { UpgradeTime::load(&store, machine.me())? } else { None };
         let attachments = store.all(store::ATTACHMENTS)?.into_iter().map(|(_, record)| record).into_map();
 
         let dns = DnsServer::open(&store, fd_store.clone(), &options.dns)?;
@@ -346,6 +351,7 @@ impl DaemonShared {
             options,
             own,
             started,
+            upgrade_time,
             store,
             writer: JournalWriter::default(),
             fd_store,
@@ -362,6 +368,7 @@ impl DaemonShared {
             engine_changed: Notify::new(),
             names_changed: Notify::new(),
             endpoints_changed: Notify::new(),
+            claims_changed: Notify::new(),
             relays_changed: Notify::new(),
             // The connections that hosts behind NAT keep open to this one, so that requests can reach them.
             parked: ParkedConnections::new(descriptors::inherited_limit()),

@@ -6,11 +6,10 @@ use blake2::{Blake2s256, Digest};
 use serde::Serialize;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::{ComposeMember, ComposeRole};
-use vxmesh_controlplane::tables::{COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL};
+use vxmesh_controlplane::tables::{COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL};
 
 /// "True" on the containers of `compose run`.
 pub(crate) const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
-pub(super) const COMPOSE_SERVICE_LABEL: &str = "com.docker.compose.service";
 /// Names the step that a container runs, such as `pre_start`.
 const COMPOSE_HOOK_LABEL: &str = "com.docker.compose.hook";
 const COMPOSE_NUMBER_LABEL: &str = "com.docker.compose.container-number";

@@ -1,6 +1,7 @@
 //! Tells the cluster a container's names, service, health and labels.
 
-use vxmesh_controlplane::node::ComposeMember;
+use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::node::{ClaimRequest, ComposeMember};
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::limits::abridge::abridge;
 
@@ -32,13 +33,14 @@ impl DockerDriver {
 
         let networks = container.network_settings.networks.values();
         let ours: Vec<_> = networks.filter_map(|joined| Some((self.find_network(&joined.network)?, joined))).collect();
+        let claim = self.claim_request(described, ours.iter().map(|(network, _)| *network).into_set()).await;
         let mut outcome = DescriptionOutcome::default();
         for (network, joined) in &ours {
             let endpoint = ids::endpoint(&joined.endpoint);
             // The container's process may already be looking up names. `docker-check` reports a failure.
             _ = self.complete_late_interface(endpoint).await;
 
-            if let Some(problem) = self.describe_endpoint(described, network, joined).await {
+            if let Some(problem) = self.describe_endpoint(described, network, joined, claim.clone()).await {
                 outcome.problems.insert(endpoint, problem);
             }
             outcome.is_backend |= self.is_backend(&endpoint);
@@ -67,6 +69,7 @@ impl DockerDriver {
         described: &DescribedContainer,
         network: &Id,
         joined: &DockerEndpointSettings,
+        claim: Option<ClaimRequest>,
     ) -> Option<ActiveProblem> {
         let container = described.container.clone();
         let (name, endpoint) = (described.container.name(), ids::endpoint(&joined.endpoint));
@@ -89,6 +92,7 @@ impl DockerDriver {
             labels,
             bridge_ports: container.bridge_ports(),
             compose: compose_description(&container, described.service_container.as_deref()),
+            claim,
         };
 
         let control = self.control.clone();

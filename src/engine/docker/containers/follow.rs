@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Deserialize;
 use tokio::time::timeout_at;
 
 use super::events::{ContainerEvent, DockerEvent, DockerEvents, DockerObjectKind};
-use super::inspect::ContainerConfig;
+use super::inspect::ImageInspect;
 use super::list::list_containers;
 use super::tracker::{Inspection, TrackerAction, TrackerInput};
 use crate::daemon::endpoints::engine::labels::StoredLabels;
@@ -23,12 +22,6 @@ use crate::host::thread_pools::blocking;
 const EVENTS_JOB: Job =
     Job::of_docker("docker-events", Duration::from_millis(100), "new containers do not get their DNS names or rules")
         .may_hang("it follows Docker's event stream for as long as dockerd runs");
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ImageInspect {
-    config: Option<ContainerConfig>,
-}
 
 /// Follows dockerd until the runtime shuts down.
 pub(crate) async fn run(docker: Arc<DockerDriver>) {
@@ -134,6 +127,7 @@ impl DockerDriver {
             TrackerAction::ExpectLinks(aliases) => names.expect_links(aliases),
 
             TrackerAction::AnnounceChange => {
+                self.release_unused_claims();
                 self.host_ports_changed.notify_one();
                 self.summaries_changed.notify_one();
             }
@@ -155,7 +149,7 @@ impl DockerDriver {
     /// All labels of the image at an API path. `None` if the image was removed.
     async fn read_image_labels(&self, path: &str) -> Result<Option<BTreeMap<String, String>>, DockerApiError> {
         let image: Option<ImageInspect> = self.api.find(path).await?;
-        Ok(image.map(|image| image.config.map(|config| config.labels).unwrap_or_default()))
+        Ok(image.map(|image| image.config.labels))
     }
 
     /// Writes what the next daemon must know of the containers to the disk, and tells the tracker when that is done.

@@ -14,9 +14,11 @@ use serde_json::Value;
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
 use vxmesh_controlplane::node::BridgePorts;
-use vxmesh_controlplane::tables::{COMPOSE_PROJECT_LABEL, Protocol, SERVICE_LABEL, check_service_name};
+use vxmesh_controlplane::tables::{
+    COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL, Protocol, SERVICE_LABEL, check_service_name,
+};
 
-use super::compose::{COMPOSE_SERVICE_LABEL, is_auxiliary};
+use super::compose::is_auxiliary;
 use crate::client::encode;
 use crate::engine::containers::nullable;
 use crate::engine::docker::ids::{self, ContainerId, DockerNetworkId};
@@ -56,10 +58,18 @@ pub(crate) struct ContainerInspect {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ContainerMount {
-    #[serde(default)]
+    /// Such as `volume`, `bind` or `tmpfs`.
+    #[serde(rename = "Type")]
+    pub(crate) kind: String,
+    /// Of a volume.
+    pub(crate) name: String,
+    pub(crate) driver: String,
     pub(crate) source: PathBuf,
+    pub(crate) destination: PathBuf,
+    #[serde(rename = "RW")]
+    pub(crate) is_writable: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -129,6 +139,17 @@ pub(crate) struct ContainerConfig {
     /// By `NUMBER/PROTOCOL`.
     #[serde(default, deserialize_with = "nullable")]
     pub(crate) exposed_ports: BTreeMap<String, IgnoredAny>,
+    /// The paths that an image declares as volumes. A container has its image's, and Compose may add those of its
+    /// mounts.
+    #[serde(default, deserialize_with = "nullable")]
+    pub(crate) volumes: BTreeMap<PathBuf, IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ImageInspect {
+    #[serde(default, deserialize_with = "nullable")]
+    pub(crate) config: ContainerConfig,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -141,6 +162,8 @@ pub(crate) struct ContainerHostConfig {
     pub(crate) network_mode: String,
     /// The containers of `--volumes-from`.
     pub(crate) volumes_from: Option<Vec<String>>,
+    /// By their paths. dockerd does not list these among the mounts.
+    pub(crate) tmpfs: Option<BTreeMap<PathBuf, IgnoredAny>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

@@ -8,12 +8,14 @@
 //! | [`compose`] | a container's place in a Compose project |
 //! | `describe` | tells the cluster a container's names, service and labels |
 //! | `labels`, `backend_health` | decide which labels count; a container's state as a backend |
+//! | [`claims`] | decides which containers have state, so that only one host's may have their names |
 //! | `names` | tells the resolver the order of a container's networks, and its names on Docker's own |
 //! | [`summary`] | what readers of Docker's API may learn of a container |
 //! | [`host_ports`] | opens the ports that Docker's bridges publish to our containers |
 //! | [`revive`] | restarts containers that dockerd has given up |
 
 mod backend_health;
+pub(super) mod claims;
 pub(super) mod compose;
 mod describe;
 pub(super) mod events;

@@ -34,7 +34,9 @@ impl AllowedDockerCall<'_> {
             ("GET", ["_ping" | "version" | "info" | "events" | "networks" | "nodes" | "services" | "tasks"])
             | (
                 "GET",
-                ["containers", "json"] | ["nodes" | "networks", _] | ["containers" | "images" | "plugins", _, "json"],
+                ["containers", "json"]
+                | ["nodes" | "networks" | "volumes", _]
+                | ["containers" | "images" | "plugins", _, "json"],
             ) => Some(AllowedDockerCall::Read),
             ("GET", ["swarm"]) => Some(AllowedDockerCall::SwarmId),
             ("POST", ["networks", "create"]) => own_network(body, driver).map(AllowedDockerCall::CreateNetwork),

@@ -193,9 +193,9 @@ impl Readers {
         let summaries: Vec<_> = summaries.iter().map(|summary| self.without_lost_endpoints(summary)).collect();
         let local = self.docker.control.read_node(|node, _| {
             let host = node.machine.name_of(&node.machine.me());
-            local_containers(&summaries, &host, |_, id| {
+            local_containers(&summaries, &host, |summary, id| {
                 let endpoint = node.tables.get_endpoint(&id).filter(|_| node.attachments.contains_key(&id))?;
-                Some(node.tables.rotation(endpoint))
+                Some(replicas::rotation_for_readers(node, endpoint, &summary.details))
             })
         });
         let remote = self.docker.control.read_node(|node, _| self.peers.containers(node));

@@ -17,6 +17,7 @@ use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::limits::abridge::abridge;
 
+use super::replicas::rotation_for_readers;
 use crate::api::container_list::{ContainerAnswer, ContainerDetails, ContainerQuery, MAX_CONTAINER_LIST_SIZE};
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
@@ -139,7 +140,7 @@ impl Peers {
                         id: it.id,
                         network: it.network,
                         addresses: it.addresses.clone(),
-                        rotation: node.tables.rotation(it),
+                        rotation: rotation_for_readers(node, it, details),
                     })
                     .collect();
                 if !endpoints.is_empty() {

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::rotation::Rotation;
-use vxmesh_controlplane::tables::Id;
+use vxmesh_controlplane::tables::{EndpointRecord, Id};
 
 use super::view::{VisibleContainer, passes_for_host_label};
 use crate::api::container_list::ContainerDetails;
 use crate::api::drain::ContainerRole;
+use crate::engine::docker::containers::claims::claim_by_labels;
 use crate::engine::docker::containers::compose::{compose_replica, hash_of, routes};
 
 /// Prefixes of the labels that name a router or a service of Traefik.
@@ -42,8 +44,28 @@ pub(super) fn role(details: &ContainerDetails, endpoints: Vec<Id>, bridges: Vec<
     }
 }
 
-/// Shows each draining container as unhealthy that has a ready replica among `containers`. A site's only container
-/// keeps its route. Returns the endpoints of the draining containers that a proxy will not use.
+/// An endpoint's rotation as far as it concerns a proxy. A standby with routes of its own is a site of its own.
+pub(super) fn rotation_for_readers(
+    node: &NodeState,
+    endpoint: &EndpointRecord,
+    details: &ContainerDetails,
+) -> Rotation {
+    // dockerd lists a new container before its host has found out whether it has state.
+    let may_stand_by = endpoint.marks.stands_by || endpoint.container.is_none();
+    let labels = &details.labels;
+    if may_stand_by
+        && claim_by_labels(labels).is_some_and(|id| node.has_routes_of_holder(endpoint, id, hash_of(&routes(labels))))
+    {
+        return Rotation::Standby;
+    }
+    match node.tables.rotation(endpoint) {
+        Rotation::Standby => Rotation::Active,
+        rotation => rotation,
+    }
+}
+
+/// Shows each standby as unhealthy, and each draining container that has a ready replica among `containers`. A site's
+/// only container keeps its route. Returns the endpoints of the containers that a proxy will not use.
 pub(super) fn withdraw(containers: &mut [VisibleContainer]) -> BTreeSet<Id> {
     if containers.iter().all(|container| container.rotation == Rotation::Active) {
         return BTreeSet::new();
@@ -56,6 +78,7 @@ pub(super) fn withdraw(containers: &mut [VisibleContainer]) -> BTreeSet<Id> {
     for container in containers {
         let is_withdrawn = match container.rotation {
             Rotation::Active => false,
+            Rotation::Standby => true,
             Rotation::Draining => ready_sets.contains(&replica_set(&container.summary.details)),
         };
         if is_withdrawn {

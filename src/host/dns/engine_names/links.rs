@@ -72,7 +72,7 @@ impl EngineNames {
             if linked.iter().any(|(container, _)| is_backend_behind(container, alias, &ours)) {
                 continue;
             }
-            if let Some(answer) = self.answer_with(&linked) {
+            if let Some(answer) = self.answer_with(&linked, client, &ours) {
                 return Some(answer);
             }
             is_target_down |= !linked.is_empty();
@@ -87,15 +87,24 @@ impl EngineNames {
         Some(LinkAnswer { addresses: on_bridge.unwrap_or_default(), differs_from_docker: false })
     }
 
-    /// The addresses of the `linked` containers that take new clients, or else of those that drain. `None` if all are
-    /// down.
-    fn answer_with(&self, linked: &[NetworkMember<'_>]) -> Option<LinkAnswer> {
+    /// The addresses of the `linked` containers that take new clients, or else of those that drain. A link to a standby
+    /// leads to the holder of its names. `None` if all are down.
+    fn answer_with(
+        &self,
+        linked: &[NetworkMember<'_>],
+        client: &EngineContainer,
+        ours: &[&EndpointZone],
+    ) -> Option<LinkAnswer> {
         let out_of_rotation = self.out_of_rotation.load();
         let rotation =
             |place: &JoinedNetwork| out_of_rotation.get(&place.endpoint).copied().unwrap_or(Rotation::Active);
         let running = || linked.iter().map(|(_, place)| *place).filter(|place| !place.addresses.is_empty());
         let best = running().map(rotation).min()?;
 
+        if best == Rotation::Standby {
+            let addresses = linked.iter().find_map(|standby| addresses_of_holder(*standby, client, ours));
+            return Some(LinkAnswer { addresses: addresses.unwrap_or_default(), differs_from_docker: true });
+        }
         let chosen = running().filter(|place| rotation(place) == best);
         Some(LinkAnswer {
             addresses: chosen.flat_map(|place| &place.addresses).copied().collect(),
@@ -111,6 +120,17 @@ impl EngineNames {
             false
         });
     }
+}
+
+/// The addresses of a standby's Compose service, on the network that it shares with the `client`.
+fn addresses_of_holder(
+    (standby, place): NetworkMember<'_>,
+    client: &EngineContainer,
+    ours: &[&EndpointZone],
+) -> Option<Vec<IpAddr>> {
+    let own_place = client.networks.iter().find(|network| network.id == place.id)?;
+    let our = ours.iter().find(|our| our.endpoint == own_place.endpoint)?;
+    Some(our.zone.addresses_of(&standby.compose_service.as_ref()?.name.to_ascii_lowercase()))
 }
 
 /// The `client`'s places on those of `ours` that have `name`, in the order of our resolver.

@@ -19,10 +19,11 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
+use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::{DnsZone, name_in_address_query};
 use vxmesh_controlplane::node::{NamespaceId, NodeState};
 use vxmesh_controlplane::rotation::Rotation;
-use vxmesh_controlplane::tables::Id;
+use vxmesh_controlplane::tables::{EndpointRecord, Id};
 
 pub(crate) use self::container::{ComposeService, EngineContainer, JoinedNetwork};
 use self::link_targets::LinkTargets;
@@ -59,6 +60,8 @@ struct DescribedContainers {
     /// The aliases of all known links, also of containers that have not started yet.
     link_aliases: BTreeSet<String>,
     link_targets: LinkTargets,
+    /// The names of this host's containers with state whose verdict is still to come, in lower case.
+    undecided_names: BTreeSet<String>,
     /// Whether dockerd has described all its containers since the daemon's start, or was found to be away.
     is_first_list_done: bool,
     /// When dockerd has last answered a request for that list.
@@ -132,7 +135,9 @@ impl EngineNames {
             let mut link_targets = std::mem::take(&mut described.link_targets);
             // With `live-restore`, the others still run, and must not count as down until they are described.
             link_targets.forget(|id| described.by_id.contains_key(id));
-            *described = DescribedContainers { link_targets, is_first_list_done: true, ..Default::default() };
+            let undecided_names = std::mem::take(&mut described.undecided_names);
+            *described =
+                DescribedContainers { link_targets, undecided_names, is_first_list_done: true, ..Default::default() };
         });
     }
 
@@ -158,6 +163,17 @@ impl EngineNames {
         }
         self.sandboxes.store(Arc::new(sandboxes));
         self.out_of_rotation.store(Arc::new(out_of_rotation));
+    }
+
+    /// Makes queries wait for the names whose verdict is still to come, and ends the wait for the others. A container
+    /// that `depends_on` a database may ask at once, and nginx exits if a name does not exist. Call this when the views
+    /// have the verdicts.
+    pub(super) fn publish_undecided_names(&self, node: &NodeState) {
+        let undecided = node.tables.endpoints_here().filter(|endpoint| node.awaits_verdict(endpoint));
+        let names = undecided.flat_map(EndpointRecord::names).map(|name| name.to_ascii_lowercase()).into_set();
+        self.described.send_if_modified(|described| {
+            std::mem::replace(&mut described.undecided_names, names) != described.undecided_names
+        });
     }
 
     /// Whether Docker's resolver must answer a query, although we have an answer. Only queries for addresses
@@ -209,7 +225,8 @@ impl EngineNames {
             let is_on_bridge = names_in(&name).any(|(name, _)| described.ids_by_name.contains_key(name));
             is_on_bridge || described.link_aliases.contains(&name) || (is_being_listed && !name.contains('.'))
         };
-        self.wait_while(|described| may_be_engines(described) && self.is_undescribed(described, sandbox)).await;
+        let lacks_description = |described: &_| may_be_engines(described) && self.is_undescribed(described, sandbox);
+        self.wait_while(|described| lacks_description(described) || described.undecided_names.contains(&name)).await;
     }
 
     /// Waits until dockerd has described the container of a sandbox, but not for a dockerd that is silent.
@@ -291,7 +308,13 @@ impl EngineNames {
 
     /// Whether a query must wait because dockerd has not described the container that sends it, and the answer may
     /// depend on that. Until the first list is complete, any name may also be a link's or on one of Docker's networks.
+    /// A query also waits for the verdict on a database's name.
     fn must_wait_for_description(&self, described: &DescribedContainers, sandbox: NamespaceId, query: &[u8]) -> bool {
+        let undecided = &described.undecided_names;
+        if !undecided.is_empty() && name_in_address_query(query).is_some_and(|name| undecided.contains(&name)) {
+            return true;
+        }
+
         let awaits_first_list = self.first_list_deadline(described).is_some();
         // The fast path: no link and none of Docker's networks has any name.
         if !awaits_first_list && described.ids_by_name.is_empty() && described.link_aliases.is_empty() {

@@ -28,6 +28,27 @@ problems! {
             Because "it uses its own network stack (such as gVisor), which cannot reach the resolver at 127.0.0.11"
             Do "mount {file} as the container's /etc/resolv.conf"
             Or "set resolver=gateway in Podman or CNI";
+        Cluster container_stands_by[container](host, holder, service) =>
+            "container {container} on host {host} stands by, and gets no clients"
+            Because "it has a volume, and host {holder} has the same Compose service"
+            Do "remove it with `docker compose rm --stop --force {service}` on {host}"
+            Or "move the service: remove it on both hosts, copy its data, and start it on {host}"
+            Or "give both the label vxmesh.replicas=true if they are replicas";
+        Cluster standby_without_holder[container](host, service) after 5 s =>
+            "container {container} on host {host} stands by, and no host has its names"
+            Because "it has a volume, and may lack the data of the container that had them"
+            Do "start that container again"
+            Or "let this one take over with `docker compose rm --stop --force {service}` and `docker compose up -d \
+                {service}` on {host}";
+        Cluster names_split[container](host, hosts, service) after 2 s =>
+            "the clients of container {container} on host {host} are split with its namesake on {hosts}"
+            Because "it has a volume, and one of them was created under vxmesh 0.10 or earlier"
+            Do "remove the wrong one with `docker compose rm --stop --force {service}`"
+            Or "move the service: remove it on all hosts, copy its data, and start it on one"
+            Or "give all the label vxmesh.replicas=true if they are replicas";
+        Host names_undecided[container]() after 4 s => "container {container} has no names yet"
+            Because "it has a volume, and a host that may have the same Compose service does not answer"
+            Do "wait a few seconds, and check `vxmesh node ls`";
         Host resolvers_silent() unless address_missing => "containers cannot resolve external names"
             Because "no upstream resolver answers"
             Do "check this host's /etc/resolv.conf, or set the configuration key `dns` and reload the daemon";

@@ -1,0 +1,248 @@
+//! One name, one database: the hosts' claims to the names of a Compose service with state, and what follows from them.
+//!
+//! Two such containers on different hosts are two databases, so only one host's may have the names on a network. Each
+//! host with one writes a claim, which lasts while it has a container of that service, running or not. `claims` changes
+//! this host's, and `claim_rounds` reaches the verdicts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blake2::{Blake2s256, Digest};
+use serde::{Deserialize, Serialize};
+use vxmesh_datapath::core::Now;
+use vxmesh_datapath::core::release::Release;
+
+use super::NodeState;
+use super::rule_entries::EndpointLabels;
+use crate::cluster::entry::{EntryKey, ExtensionKey, NodeId, Realm};
+use crate::cluster::extensions::{self, ExtensionContent};
+use crate::compact::CollectBTree;
+use crate::tables::{COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL, EndpointRecord, Id, SERVICE_LABEL};
+
+/// Declares that the containers of a Compose service are replicas, although they have state.
+pub const REPLICAS_LABEL: &str = "vxmesh.replicas";
+
+/// The names of one Compose service on one network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClaimKey {
+    pub network: Id,
+    /// From [`claim_id`].
+    pub id: Id,
+}
+
+/// The extension has the claiming node as its owner, and goes with the network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameClaim {
+    pub standing: ClaimStanding,
+    /// A hash of the `traefik.*` labels of the holder's containers. A standby keeps the last that it has seen, so that
+    /// it gets no route while the holder is down and up again.
+    pub routes: u64,
+}
+
+impl ExtensionContent for NameClaim {
+    const KIND: u16 = 38;
+}
+
+/// The order of the variants, and their names in JSON, are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClaimStanding {
+    /// The verdict is still to come.
+    Pending,
+    /// The host has the names, unless another has a grant with a higher number.
+    Granted(u64),
+    /// The host's containers are older than its upgrade to claims, and keep their names whoever else has them.
+    Shared,
+    /// This is final: a standby never takes over by itself, since it lacks the holder's data.
+    Standby,
+}
+
+/// Who has a claim, and what this daemon knows of its own beyond their entries.
+#[derive(Debug, Default)]
+pub(super) struct ClaimTable {
+    /// The other nodes with a claim. The entries decide, so one that has gone does no harm here.
+    pub(super) others: BTreeMap<ClaimKey, BTreeSet<NodeId>>,
+    pub(super) own: BTreeSet<ClaimKey>,
+    /// The grants that have been compared with those of the other hosts since this daemon's start. Until then, the
+    /// database may have been replaced while this host was off.
+    pub(super) confirmed: BTreeSet<ClaimKey>,
+    /// Since when each of this node's claims has waited for answers.
+    pub(super) open_since: BTreeMap<ClaimKey, Now>,
+}
+
+/// Stands for a Compose service in the keys of entries, so the hashed text is frozen.
+pub fn claim_id(project: &str, service: &str) -> Id {
+    Id(Blake2s256::digest(format!("{project} {service}")).into())
+}
+
+/// Whether a container's labels say that it is one of several replicas. Compose 1 writes YAML's `true` as `True`.
+pub fn declares_replicas(labels: &BTreeMap<String, String>) -> bool {
+    labels.get(REPLICAS_LABEL).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+impl ClaimKey {
+    pub fn of(endpoint: &EndpointRecord) -> Option<ClaimKey> {
+        Some(ClaimKey { network: endpoint.network, id: endpoint.marks.claim? })
+    }
+
+    /// The claim and the claiming node, if `key` is that of a claim.
+    pub(super) fn of_entry(key: &EntryKey) -> Option<(ClaimKey, NodeId)> {
+        match *key {
+            EntryKey::Extension(ExtensionKey {
+                kind: NameClaim::KIND,
+                owner: Some(node),
+                realm: Realm::Network(network),
+                id,
+            }) => Some((ClaimKey { network, id }, node)),
+            _ => None,
+        }
+    }
+
+    pub(super) fn entry_of(self, node: NodeId) -> EntryKey {
+        extensions::key::<NameClaim>(Some(node), Realm::Network(self.network), self.id)
+    }
+}
+
+impl ClaimStanding {
+    pub(super) fn has_names(self) -> bool {
+        matches!(self, ClaimStanding::Granted(_) | ClaimStanding::Shared)
+    }
+
+    pub(super) fn grant(self) -> Option<u64> {
+        if let ClaimStanding::Granted(number) = self { Some(number) } else { None }
+    }
+}
+
+/// Whether one of `rivals` has a higher grant than the `claim` of `node`. Both sides of a partition can choose the same
+/// number, and the nodes' ids then decide.
+pub(super) fn is_beaten(node: NodeId, claim: NameClaim, rivals: &BTreeMap<NodeId, NameClaim>) -> bool {
+    let highest = rivals.iter().filter_map(|(rival, claim)| Some((claim.standing.grant()?, *rival))).max();
+    claim.standing.grant().is_some_and(|number| highest > Some((number, node)))
+}
+
+/// The one of `claims` that has the names.
+pub(super) fn holder_among(claims: &BTreeMap<NodeId, NameClaim>) -> Option<(NodeId, NameClaim)> {
+    let with_names = claims.iter().filter(|(_, claim)| claim.standing.has_names());
+    with_names.max_by_key(|(node, claim)| (claim.standing.grant(), **node)).map(|(node, claim)| (*node, *claim))
+}
+
+impl NodeState {
+    /// A host that has gone back to an earlier release leaves its claims behind, and cannot end them.
+    pub fn claim_of(&self, node: NodeId, key: ClaimKey) -> Option<NameClaim> {
+        let claim = self.machine.addition(Some(node), Realm::Network(key.network), key.id)?;
+        let is_member = node == self.machine.me() || self.machine.replica().is_member(&node);
+        (is_member && self.knows_claims(&node)).then_some(claim)
+    }
+
+    pub(super) fn knows_claims(&self, node: &NodeId) -> bool {
+        self.machine.release_of(node) >= Release::WITH_ROTATION
+    }
+
+    /// The claims of all nodes.
+    pub(super) fn claims_to(&self, key: ClaimKey) -> BTreeMap<NodeId, NameClaim> {
+        let nodes = self.claims.others.get(&key).into_iter().flatten().copied().chain([self.machine.me()]);
+        nodes.filter_map(|node| Some((node, self.claim_of(node, key)?))).into_map()
+    }
+
+    /// The claims of all nodes but `node`.
+    pub(super) fn rivals_of(&self, node: NodeId, key: ClaimKey) -> BTreeMap<NodeId, NameClaim> {
+        let mut rivals = self.claims_to(key);
+        rivals.remove(&node);
+        rivals
+    }
+
+    /// The ids of this node's claims.
+    pub fn own_claim_ids(&self) -> BTreeSet<Id> {
+        self.claims.own.iter().map(|key| key.id).into_set()
+    }
+
+    /// Whether a higher grant has replaced that on which the names of `node`'s endpoint depend. Each host decides that
+    /// itself, so a stale database that returns gets no clients before its own host has heard of its replacement.
+    pub(super) fn has_lost_grant(&self, node: NodeId, endpoint: &EndpointRecord) -> bool {
+        let Some(key) = ClaimKey::of(endpoint) else { return false };
+        self.claim_of(node, key).is_some_and(|claim| is_beaten(node, claim, &self.rivals_of(node, key)))
+    }
+
+    /// A local endpoint as this node's claim lets it be published.
+    pub(super) fn with_verdict(&self, endpoint: &EndpointRecord) -> EndpointRecord {
+        let mut endpoint = endpoint.clone();
+        let Some(key) = ClaimKey::of(&endpoint) else {
+            endpoint.marks.stands_by = false;
+            return endpoint;
+        };
+
+        let standing = self.claim_of(self.machine.me(), key).map(|claim| claim.standing);
+        let has_names = match standing {
+            Some(ClaimStanding::Shared) => true,
+            // A restart of the daemon must not take the names from a database that runs.
+            Some(ClaimStanding::Granted(_)) => {
+                let published = self.tables.get_endpoint(&endpoint.id).map(|it| it.marks);
+                self.claims.confirmed.contains(&key) || published.is_some_and(|it| it.claim.is_some() && !it.stands_by)
+            }
+            Some(ClaimStanding::Pending | ClaimStanding::Standby) | None => false,
+        };
+        endpoint.marks.stands_by = !has_names;
+
+        // In commands, the container's name must mean the holder, also after that has been stopped for a while.
+        if standing == Some(ClaimStanding::Standby) && endpoint.name != endpoint.id.short() {
+            let name = std::mem::replace(&mut endpoint.name, endpoint.id.short());
+            endpoint.aliases.insert(0, name);
+        }
+        endpoint
+    }
+
+    /// Whether a local endpoint lacks its names only because the verdict is still to come.
+    pub fn awaits_verdict(&self, endpoint: &EndpointRecord) -> bool {
+        let claim = ClaimKey::of(endpoint).and_then(|key| self.claim_of(self.machine.me(), key));
+        endpoint.marks.stands_by && claim.is_some_and(|claim| claim.standing != ClaimStanding::Standby)
+    }
+
+    /// Whether the `routes` of an endpoint's container, which belongs to the Compose service `id`, are those of a holder
+    /// on another host.
+    pub fn has_routes_of_holder(&self, endpoint: &EndpointRecord, id: Id, routes: u64) -> bool {
+        let node = self.other_node_of(endpoint).unwrap_or(self.machine.me());
+        let claims = self.claims_to(ClaimKey { network: endpoint.network, id });
+        match holder_among(&claims) {
+            Some((holder, claim)) => holder != node && claim.routes == routes,
+            None => claims.get(&node).is_some_and(|own| own.standing == ClaimStanding::Standby && own.routes == routes),
+        }
+    }
+
+    /// A node's endpoints whose names depend on a claim.
+    pub(super) fn endpoints_with_claim(&self, node: NodeId, key: ClaimKey) -> Vec<&EndpointRecord> {
+        let endpoints = self.machine.endpoints_at(node).filter_map(|(_, _, id, _)| self.tables.get_endpoint(&id));
+        endpoints.filter(|endpoint| ClaimKey::of(endpoint) == Some(key)).collect()
+    }
+
+    /// The hosts that know no claims, and have a container of the Compose service on the network.
+    pub(super) fn older_hosts_with_namesake(&self, key: ClaimKey) -> BTreeSet<NodeId> {
+        let is_namesake = |node: NodeId, id: Id| {
+            let labels = EndpointLabels::read(&self.machine, node, key.network, id);
+            let service = labels.get(COMPOSE_PROJECT_LABEL).zip(labels.get(COMPOSE_SERVICE_LABEL));
+            let is_replica = declares_replicas(&labels) || labels.contains_key(SERVICE_LABEL);
+            !is_replica && service.is_some_and(|(project, service)| claim_id(project, service) == key.id)
+        };
+
+        let older = self.machine.replica().others().filter(|node| !self.knows_claims(node));
+        let endpoints = older.flat_map(|node| self.machine.endpoints_at(node));
+        let namesakes = endpoints.filter(|&(node, network, id, _)| network == key.network && is_namesake(node, id));
+        namesakes.map(|(node, ..)| node).into_set()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::entry::EntryBody;
+    use crate::cluster::extensions::body;
+
+    #[test]
+    fn the_stored_bytes_and_the_hash_stay() {
+        use ClaimStanding::{Granted, Pending, Shared, Standby};
+        for (standing, bytes) in
+            [(Pending, &[0, 9][..]), (Granted(7), &[1, 7, 9]), (Shared, &[2, 9]), (Standby, &[3, 9])]
+        {
+            assert_eq!(body(&NameClaim { standing, routes: 9 }), EntryBody::Extension(bytes.to_vec()));
+        }
+        assert_eq!(claim_id("shop", "db").short(), "cbfb177891c1");
+    }
+}
