@@ -48,6 +48,8 @@ pub(crate) const VERBS: &[&[&str]] = &[
     &["endpoint"],
     &["endpoint", "ls"],
     &["endpoint", "inspect"],
+    &["endpoint", "drain"],
+    &["endpoint", "undrain"],
     &["service"],
     &["service", "create"],
     &["service", "update"],

@@ -14,6 +14,8 @@
 //! | [`replies`] | the replies of a container on several networks |
 //! | [`neighbours`] | what one container's label, rules or MAC do to the others on its network |
 //! | [`readers`] | the read-only Docker API, with the containers of all hosts |
+//! | [`drains`] | containers that take no new clients, and updates that lose no request |
+//! | [`databases`] | a Compose service with state on two hosts |
 //! | [`recreated`] | networks that are removed and created again |
 //! | [`options`] | Docker's commands and options beside those of tutorials |
 //! | [`beside_bridge`] | rules of a container that is also on one of Docker's bridges |
@@ -52,7 +54,9 @@ mod bridge_diagnoses;
 mod compose_rules;
 mod containerd;
 mod context;
+mod databases;
 mod docker_user;
+mod drains;
 mod files;
 mod firewalls;
 mod hosts;

@@ -166,6 +166,8 @@ impl Talk {
         std::fs::write(&manifest, "[networks.plain]").unwrap();
         self.run("apply", &format!("-f {}", manifest.path().display()));
         self.run("report", "--output /dev/null");
+        self.run("endpoint drain", "two --drain 0 --force");
+        self.run("endpoint undrain", "two");
         self.run("node drain", "--drain 0");
         self.run("node update", "--availability active");
         assert!(self.run("events", "").contains("two"), "an event of the other host");

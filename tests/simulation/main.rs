@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used)] // a helper's failed unwrap fails the test, as it should
 
 mod attach_at_once;
+mod databases;
 mod failover;
 mod hidden_copies;
 mod idle;

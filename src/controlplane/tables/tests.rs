@@ -3,6 +3,7 @@ mod incremental;
 mod other_family;
 mod peer_states;
 mod published;
+mod rotation;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};

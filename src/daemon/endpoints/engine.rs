@@ -26,8 +26,7 @@ use vxmesh_controlplane::node::{
     Attachment, EngineLabels, GivenSettings, LabelledBackend, NamespaceId, NeighbourEffect, Sandbox,
 };
 use vxmesh_controlplane::tables::{
-    EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceMembership,
-    ServiceRecord,
+    EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceRecord,
 };
 use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::limits::bandwidth::Bandwidth;

@@ -42,14 +42,14 @@ fn in_shop(host: &Host, script: &str) -> String {
 fn compose_follows_the_page() {
     need!(engines::can_run());
     need!(engines::has_compose());
-    let mut page = open_without_sleep();
+    let mut page = open();
     let underlay = Underlay::new();
     let hosts = hosts_with_service(&mut page, &underlay, Host::add_servers);
     follow_from_first_file(&mut page, &underlay, &hosts);
 }
 
-pub(super) fn open_without_sleep() -> Reader {
-    Reader::open(PAGE, &[("sleep 10", "true")])
+pub(super) fn open() -> Reader {
+    Reader::open(PAGE, &[])
 }
 
 /// Follows the page from its first Compose file to its end.
@@ -63,18 +63,11 @@ pub(super) fn follow_from_first_file(page: &mut Reader, underlay: &Underlay, [a,
 
     eventually(a, "test $(vxmesh service ps web | grep -c shop-web-) = 4");
 
-    // The page's check shows a second database, and its remedy removes that.
-    let count_databases = format!("test $({} | wc -l) =", page.next().trim());
-    in_shop(b, "docker compose up -d db");
-    eventually(b, &format!("{count_databases} 2"));
-    in_shop(b, "docker compose rm --stop --force db");
-    eventually(b, &format!("{count_databases} 1"));
-
     // Compose's names work in diagnoses, but are too vague for a change.
     eventually(b, "vxmesh explain web db:6379");
     b.run("! vxmesh detach db 2>/run/refusal; grep shop-db-1 /run/refusal");
 
-    // The first host's replicas have the same names, and must keep their weights.
+    // The first host's replicas have the same names, and must not be drained.
     in_shop(b, &page.next());
     in_shop(b, &page.next());
     assert_eq!(b.run("docker ps --format '{{.Image}}'"), "nginx:1.29-alpine\nnginx:1.29-alpine");
@@ -148,7 +141,7 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
         let hosts =
             hosts_with_service(&mut page, &underlay, |host| _ = host.run(&format!("NGINX={NGINX}{REAL_NGINX}")));
         let blocks: Vec<String> = page.blocks.by_ref().map(|block| block.text).collect();
-        let [up, _database, _check, _edit, update, ..] = &blocks[..] else { panic!("{blocks:?}") };
+        let [up, _database, _edit, update, ..] = &blocks[..] else { panic!("{blocks:?}") };
         let servers = &hosts[..hosts_with_replicas];
         for host in servers {
             host.run(&format!("cd\n{up}"));
@@ -183,7 +176,9 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
             services: {web: {loadBalancer: {servers: [{url: 'http://web:80'}]}}}}";
         std::fs::write(host.file("/run/routes.yml"), routes).unwrap();
         let options = format!("--entryPoints.web.address=:{port} --providers.file.filename=/run/routes.yml {option}");
-        host.run(&format!("ip netns exec client {TRAEFIK} {options} >/dev/null 2>&1 &"));
+        host.run(&format!(
+            "ip netns exec client {TRAEFIK} {options} >/dev/null 2>&1 & echo $! >/run/traefik-{port}.pid"
+        ));
 
         let post = format!("ip netns exec client curl --silent --show-error --fail --data order 127.0.0.1:{port}");
         eventually(host, &post);
@@ -192,7 +187,7 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
 
     #[test]
     #[ignore = "tests/long runs it"]
-    fn traefik_follows_the_weights_only_without_reuse_and_then_loses_no_request_in_an_update() {
+    fn behind_a_virtual_ip_traefik_is_drained_only_without_reuse_and_then_loses_no_request_in_an_update() {
         need!(engines::can_run().and_then(|()| engines::has_compose()));
         need!([TRAEFIK, NGINX].into_iter().try_for_each(support::installed));
         assert!(std::fs::read_to_string(format!("{}/{PAGE}", support::ROOT)).unwrap().contains(WITHOUT_REUSE));
@@ -202,7 +197,7 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
         let underlay = Underlay::new();
         let [host, _] = &hosts_with_service(&mut page, &underlay, |host| _ = host.run(&image));
         let blocks: Vec<String> = page.blocks.by_ref().map(|block| block.text).collect();
-        let [up, _database, _check, _edit, update, ..] = &blocks[..] else { panic!("{blocks:?}") };
+        let [up, _database, _edit, update, ..] = &blocks[..] else { panic!("{blocks:?}") };
         host.run(up);
         eventually(host, "vxmesh service ls | grep 2/2");
         attach_client(host);
@@ -212,11 +207,12 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
 
         let answer = host.run(&with_reuse);
         let (backend, _) = answer.split_once(' ').unwrap();
-        host.run(&format!("vxmesh service update web --weight $(docker inspect --format {{{{.Id}}}} {backend})=0"));
+        host.refuses(&format!("vxmesh endpoint drain {backend} --drain 1"), "connections are still open");
         for _ in 0..10 {
             assert_eq!(host.run(&with_reuse), answer);
             assert_ne!(host.run(&without_reuse), answer);
         }
+        host.run("kill $(cat /run/traefik-81.pid)");
 
         let client = format!("until [ -e /run/updated ]; do {without_reuse} || echo lost; done >/run/answers 2>&1 &");
         in_shop(host, &format!("{client}\n{update}test $? = 0; touch /run/updated; wait"));

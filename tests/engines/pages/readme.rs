@@ -63,7 +63,7 @@ mod long {
         }
 
         // The hosts form a cluster already.
-        let mut page = compose::open_without_sleep();
+        let mut page = compose::open();
         page.skip_section();
         compose::create_service(&mut page, &hosts);
         compose::follow_from_first_file(&mut page, &underlay, &hosts);

@@ -52,7 +52,7 @@ docker commit --change 'CMD ["/prometheus", "--config.file=/etc/prometheus/prome
 
     /// The name with which a project's front container answers.
     fn server(host: &Host, project: &str) -> String {
-        host.run(&format!("docker inspect --format '{{{{.Config.Hostname}}}}' {project}-{project}-1"))
+        host.run(&format!("docker ps --quiet --filter name={project}-{project}-"))
     }
 
     fn move_wiki(from: &Host, to: &Host) {
@@ -121,10 +121,10 @@ docker commit --change 'CMD ["/prometheus", "--config.file=/etc/prometheus/prome
         let targets = "curl --silent http://192.0.2.1:9091/api/v1/targets?state=active || true";
         wait_until("Prometheus has each front container once, with its host", || {
             let found = underlay.run(targets);
-            let count = |project: &str| {
-                found.matches(&format!(r#""labels":{{"container":"{project}-{project}-1","host":"host-"#)).count()
-            };
-            ["wiki", "blog", "shop", "traefik"].map(count) == [1, 1, 2, 0]
+            let count =
+                |project: &str| found.matches(&format!(r#""labels":{{"container":"{project}-{project}-"#)).count();
+            let with_host = found.matches(r#"","host":"host-"#).count();
+            ["wiki", "blog", "shop", "traefik"].map(count) == [1, 1, 2, 0] && with_host == 4
         });
         eventually(a, "vxmesh status --cluster --check");
 
@@ -137,6 +137,12 @@ docker commit --change 'CMD ["/prometheus", "--config.file=/etc/prometheus/prome
 
     fn route_to_replicas(page: &mut Reader, underlay: &Underlay, [a, b]: [&Host; 2]) {
         page.run_on_each([a, b]);
+        await_both_replicas(underlay, [a, b]);
+
+        let update = format!("{}test $? = 0", page.next());
+        for host in [a, b] {
+            host.run(&update);
+        }
         await_both_replicas(underlay, [a, b]);
 
         // What the page says of two rules for one router, and of a new router.

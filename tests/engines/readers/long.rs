@@ -13,7 +13,7 @@ use super::{API, READER_LABEL, RUN, check_allowlist, form_cluster, inside, liste
 use crate::swarm::eventually;
 
 /// Where `tests/install` puts it.
-const TRAEFIK: &str = "/usr/local/lib/vxmesh-tests/traefik/bin/traefik";
+pub(crate) const TRAEFIK: &str = "/usr/local/lib/vxmesh-tests/traefik/bin/traefik";
 
 /// Preloaded, it makes the kernel seem to lack nftables.
 const WITHOUT_NFTABLES: &str = r#"
@@ -43,7 +43,7 @@ fn start_replica(host: &Host, name: &str) {
     host.run(&format!("{RUN} --name app --hostname {name} --network proxy {route} {check} nginx"));
 }
 
-fn start_traefik(host: &Host) {
+pub(crate) fn start_traefik(host: &Host) {
     let options = "--providers.docker.endpoint=tcp://127.0.0.11:2375 --providers.docker.exposedByDefault=false \
         --entryPoints.web.address=:80 --global.checkNewVersion=false";
     let labels = format!("{READER_LABEL} --label vxmesh.service=traefik");

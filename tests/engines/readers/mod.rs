@@ -1,7 +1,9 @@
 //! The read-only part of Docker's API that containers with the label `vxmesh.docker-api` get at 127.0.0.11:2375.
 
-mod long;
+pub(crate) mod long;
 mod same_as_socket;
+
+use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use support::engines::{self, Host, Underlay};
@@ -10,12 +12,12 @@ use support::wait_until;
 use self::same_as_socket::CreationTime;
 use crate::swarm::eventually;
 
-const RUN: &str = "docker run --detach --stop-signal KILL";
-const READER_LABEL: &str = "--label vxmesh.docker-api=read-only";
+pub(crate) const RUN: &str = "docker run --detach --stop-signal KILL";
+pub(crate) const READER_LABEL: &str = "--label vxmesh.docker-api=read-only";
 const API: &str = "http://127.0.0.11:2375/v1.44";
 
 /// Joins the daemons of other hosts to the first one's cluster, and creates the networks `proxy` and `private`.
-fn form_cluster(hosts: &[&Host]) {
+pub(crate) fn form_cluster(hosts: &[&Host]) {
     let token = hosts[0].run("vxmesh cluster token --quiet");
     for host in &hosts[1..] {
         host.run(&format!("vxmesh cluster join --token {token} {}:7947", hosts[0].address()));
@@ -49,6 +51,30 @@ fn listed(host: &Host, reader: &str) -> Vec<String> {
         Vec::from_iter(list.as_array().unwrap().iter().map(|it| it["Names"][0].as_str().unwrap()[1..].to_owned()));
     names.sort();
     names
+}
+
+/// Waits until a reader sees the container with this id as unhealthy, or as running without that.
+pub(crate) fn wait_unhealthy(host: &Host, reader: &str, id: &str, is_unhealthy: bool) {
+    wait_until(&format!("{reader} sees {id} as unhealthy: {is_unhealthy}"), || {
+        let state = get(host, reader, &format!("/containers/{id}/json")).map(|found| found["State"].clone());
+        state.is_some_and(|it| it["Running"] == true && (it["Health"]["Status"] == "unhealthy") == is_unhealthy)
+    });
+}
+
+/// The IPv4 addresses that a container gets for a name.
+pub(crate) fn resolve(host: &Host, container: &str, name: &str) -> BTreeSet<String> {
+    let printed = host.run(&format!("{} dig +short @127.0.0.11 {name}", inside(container)));
+    printed.lines().map(str::to_owned).collect()
+}
+
+pub(crate) fn wait_resolved(host: &Host, container: &str, name: &str, expected: &[&String]) {
+    let expected: BTreeSet<String> = expected.iter().copied().cloned().collect();
+    wait_until(&format!("{name} has {expected:?} for {container}"), || resolve(host, container, name) == expected);
+}
+
+/// A container's address on `proxy`.
+pub(crate) fn address(host: &Host, container: &str) -> String {
+    host.run(&format!("docker inspect --format '{{{{.NetworkSettings.Networks.proxy.IPAddress}}}}' {container}"))
 }
 
 fn wait_listed(host: &Host, reader: &str, name: &str, is_listed: bool) {

@@ -207,6 +207,8 @@ fn remove(hosts: &[Host; 2], lines: &mut BTreeSet<String>) {
     let host = &hosts[0];
     let mut call = |route: &str, names: &[&str], body: Value| call(host, route, names, &body, lines);
     call("POST /v1/networks/{network}/verify", &["red"], json!({ "node": hosts[1].ns.name() }));
+    call("POST /v1/containers/drain", &[], json!({ "containers": ["box0"], "drain": 0, "force": true }));
+    call("POST /v1/containers/undrain", &[], json!({ "containers": ["box0"] }));
     call("POST /v1/nodes/{node}/drain", &[host.ns.name()], json!({ "drain": 0 }));
     call("POST /v1/nodes/{node}/update", &[host.ns.name()], json!({ "drained": false }));
     call("DELETE /v1/networks/{network}/vteps/{ip}", &["plain", "10.99.0.77"], Value::Null);

@@ -240,7 +240,7 @@ fn published(port: u16) -> Vec<Published> {
     [Protocol::Tcp, Protocol::Udp].map(|protocol| Published::new(Some(port), SERVER_PORT, protocol)).into()
 }
 
-fn resolve(view: &DnsView, name: &str) -> Vec<IpAddr> {
+pub(crate) fn resolve(view: &DnsView, name: &str) -> Vec<IpAddr> {
     match answer(view, DnsTransport::Tcp, &query(1, name, RecordType::A).unwrap(), 0) {
         DnsVerdict::Answer(reply) => StubReply::read(&reply).unwrap().addresses.unwrap(),
         _ => Vec::new(),

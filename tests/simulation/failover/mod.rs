@@ -11,7 +11,7 @@
 
 mod clients;
 mod guarantees;
-mod lab;
+pub(crate) mod lab;
 mod restarts;
 
 use std::collections::BTreeMap;

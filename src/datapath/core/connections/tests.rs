@@ -266,3 +266,25 @@ fn a_crowd_of_small_connections_hides_no_large_one_and_no_refusal() {
     assert!([2001, 2002, 0].iter().all(|port| links.iter().any(|(link, _)| link.port == *port)));
     assert!(links.len() < 260);
 }
+
+#[test]
+fn an_accepted_connection_is_idle_a_second_after_the_servers_last_payload() {
+    let mut lab = AccountingFixture::new();
+    let is_idle = |lab: &AccountingFixture| {
+        let open = (0..TABLES_PER_ACCOUNT).flat_map(|table| lab.table.accepted(lab.now, WEB, table).open);
+        open.map(|connection| connection.is_idle).collect::<Vec<_>>()
+    };
+    lab.receive(&tcp(flag::SYN, 0));
+    lab.send(&tcp(flag::SYN | flag::ACK, 0));
+
+    lab.receive(&tcp(flag::ACK, 100));
+    lab.send(&tcp(flag::ACK, 0));
+    lab.wait(5);
+    assert_eq!(is_idle(&lab), [false], "the server has only acknowledged the request");
+
+    lab.send(&tcp(flag::ACK, 900));
+    lab.receive(&tcp(flag::ACK, 0));
+    assert_eq!(is_idle(&lab), [false], "more of the response may follow");
+    lab.wait(1);
+    assert_eq!(is_idle(&lab), [true]);
+}

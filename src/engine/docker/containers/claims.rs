@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::Deserialize;
-use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::{ClaimRequest, claim_id, declares_replicas};
 use vxmesh_controlplane::tables::{Id, STAND_IN_LABEL};
 

@@ -85,7 +85,12 @@ mod tests {
 
     #[test]
     fn only_the_listed_routes_pass() {
-        for read in ["GET /_ping", "GET /v1.51/images/sha256:0a/json", "GET /v1.41/plugins/vxmesh:swarm/json"] {
+        for read in [
+            "GET /_ping",
+            "GET /v1.51/volumes/shop_data",
+            "GET /v1.51/images/sha256:0a/json",
+            "GET /v1.41/plugins/vxmesh:swarm/json",
+        ] {
             assert_eq!(call(read, ""), Some(AllowedDockerCall::Read), "{read}");
         }
         assert_eq!(call("POST /v1.41/containers/0a/start", ""), Some(AllowedDockerCall::StartContainer("0a")));

@@ -16,7 +16,7 @@ use super::peers::{ANSWER_TIME_LIMIT, POLL_INTERVAL, PeerFacts, PeerList, Remote
 use super::request::{EventFilter, ListFilter, ReaderCall, RefusedCall};
 use super::sharing::list_with_endpoints;
 use super::view::ReaderView;
-use super::{label, server};
+use super::{label, replicas, server};
 use crate::api::container_list::{ContainerAnswer, ContainerList, MAX_CONTAINER_LIST_SIZE};
 use crate::engine::docker::containers::events::ContainerEvent;
 use crate::engine::docker::containers::inspect::{ContainerInspect, SERVICE_ID_LABEL};
@@ -555,4 +555,36 @@ async fn the_server_fails_until_it_has_a_view_greets_each_subscriber_and_bounds_
 
     server.abort();
     assert_eq!(events.read_to_end(&mut Vec::new()).await.map(drop).ok(), Some(()));
+}
+
+#[test]
+fn a_draining_container_is_shown_as_unhealthy_only_beside_a_ready_replica() {
+    let compose = |service: &str, rule: &str, hash: &str| {
+        json!({
+            "com.docker.compose.project": "shop", "com.docker.compose.service": service,
+            "com.docker.compose.config-hash": hash, "traefik.http.routers.shop.rule": rule,
+        })
+    };
+    let routed = |host: &str| json!({ "traefik.http.routers.shop.rule": "a", "vxmesh.host": host });
+    let by_name = json!({ "traefik.enable": "true" });
+
+    for (old, new, health, expected) in [
+        (compose("web", "a", "1"), compose("web", "a", "2"), None, true),
+        (compose("web", "a", "1"), compose("web", "a", "2"), Some("healthy"), true),
+        (compose("web", "a", "1"), compose("web", "a", "2"), Some("starting"), false),
+        (compose("web", "a", "1"), compose("web", "b", "2"), None, false),
+        (compose("web", "a", "1"), compose("api", "a", "1"), None, false),
+        (routed("one"), routed("two"), None, true),
+        // Traefik makes a site of each of these names.
+        (by_name.clone(), by_name, None, false),
+    ] {
+        let health = health.map(|status| json!({ "Status": status }));
+        let new = summary("new", json!({ "/Config/Labels": new, "/State/Health": health }));
+        let mut view = view(&[&summary("old", json!({ "/Config/Labels": old })), &new]);
+        view.containers[0].rotation = Rotation::Draining;
+
+        let withdrawn = replicas::withdraw(&mut view.containers);
+        assert_eq!(withdrawn.contains(&ids::endpoint("old")), expected, "{old} beside {new:?}");
+        assert_eq!(view.inspect("old").unwrap()["State"]["Health"]["Status"] == "unhealthy", expected);
+    }
 }
