@@ -71,6 +71,9 @@ impl Control {
         };
         control.change(|state| {
             state.journal.rewrite_all_entries();
+            if control.upgrade_time.is_some_and(|upgrade| upgrade.is_now) {
+                state.node.forget_rotation(control.now());
+            }
             state.node.rebuild_tables(control.now());
             state.node.release_incomplete();
             state.restore_served();

@@ -82,6 +82,7 @@ fn a_second_database_stands_by_until_it_is_moved_or_declared_a_replica() {
     b.0.wait_problem("standby_without_holder", &[&b.db()]);
     b.expect("db", &[]);
     wait_unhealthy(b.0, "app", &b.compose("ps -q db"), true);
+    b.0.run("vxmesh explain app db:80 2>&1 | grep 'stands by'");
     a.compose("up -d");
     b.expect("db", &[&a.db_address()]);
 
@@ -123,6 +124,37 @@ fn a_replacement_beats_the_database_of_a_dead_host_that_returns() {
     assert!(!resolve(a.0, "app", "db").contains(&a.db_address()));
     a.0.wait_problem("container_stands_by", &["shop-db-1"]);
     [&a, &b].into_iter().for_each(|shop| shop.expect("db", &[&b.db_address()]));
+}
+
+#[test]
+#[ignore = "tests/long runs it"]
+fn dockers_resolver_gives_out_no_standby_while_dockerd_starts() {
+    need!(engines::can_run().and_then(|()| support::tool("dig")));
+    let underlay = Underlay::new();
+    let hosts = [1, 2].map(|number| Host::start(&underlay, number));
+    hosts.iter().for_each(Host::start_vxmesh);
+    let [a, b] = &two_shops(hosts.each_ref());
+    a.compose("up -d");
+    a.expect("db", &[&a.db_address()]);
+    b.compose("up -d db");
+    b.0.wait_problem("container_stands_by", &[&b.db()]);
+    a.compose("stop db");
+
+    // dockerd describes no container before it has started all, which the further ones delay.
+    let asking = "while true; do timeout 1 nslookup -type=a db; echo asked; done";
+    b.0.run(&format!("docker update --restart always {}", b.db()));
+    b.0.run(&format!(
+        "docker run -d --restart always --stop-signal KILL --name client --network proxy busybox sh -c '{asking}'"
+    ));
+    b.0.run("for _ in $(seq 12); do docker run -d --restart always --stop-signal KILL --network proxy busybox sleep 999; done");
+    for _ in 0..3 {
+        b.0.stop_docker();
+        b.0.start_docker();
+        b.0.wait_problem("container_stands_by", &[&b.db()]);
+    }
+
+    let answers = b.0.run("docker kill client; docker logs client 2>&1");
+    assert!(answers.contains("asked") && !answers.contains("Address: 10."), "{answers}");
 }
 
 #[test]
@@ -176,4 +208,13 @@ fn beside_the_last_release_shared_names_stay_until_a_container_is_recreated() {
     b.0.stop_vxmesh();
     start(b.0, "released");
     [a, b, old].into_iter().for_each(|shop| shop.expect("db", &[&a.db_address(), &b.db_address()]));
+
+    // The database moves there, and the old verdict does not return with the next upgrade.
+    a.compose("rm --stop --force db");
+    b.0.stop_vxmesh();
+    start(b.0, "today");
+    eventually(b.0, "vxmesh explain app db:80");
+    a.compose("up -d db");
+    a.0.wait_problem("container_stands_by", &[&a.db()]);
+    [a, b, old].into_iter().for_each(|shop| shop.expect("db", &[&b.db_address()]));
 }

@@ -8,7 +8,7 @@ use crate::swarm::eventually;
 /// Starts the container `app`, which outlasts its stop signal. Returns its id.
 fn start_replica(host: &Host) -> String {
     let options = "--name app --network proxy --label traefik.http.routers.app.rule=all";
-    let id = host.run(&format!("docker run --detach {options} busybox sh -c 'web & exec nc -lk -p 81 -e cat'"));
+    let id = host.run(&format!("docker run --detach {options} busybox sh -c 'web & exec nc -ll -p 81 -e cat'"));
     eventually(host, "docker exec app sh -c 'get 127.0.0.1 | grep . && nc 127.0.0.1 81 -e true'");
     id
 }

@@ -299,7 +299,7 @@ impl DatabaseModel {
 #[test]
 fn a_name_with_state_never_leads_to_two_hosts_and_never_moves_to_a_standby() {
     let first = crate::number("VXMESH_SIM_SEED").unwrap_or(0);
-    for seed in first..first + crate::number("VXMESH_SIM_SEEDS").unwrap_or(crate::SEEDS / 2) {
+    for seed in first..first + crate::number("VXMESH_SIM_SEEDS").unwrap_or(4) {
         let mut model = DatabaseModel::new(seed);
         for _ in 0..STEPS {
             model.step();

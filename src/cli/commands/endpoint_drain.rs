@@ -69,8 +69,8 @@ impl EndpointDrainArgs {
         );
         ensure!(
             drained.missing.is_empty(),
-            "the containers are drained, but {} may still have connections to them: check `vxmesh status` and try again",
-            listed(drained.missing.iter().map(|host| &host.node_name))
+            "the containers are drained, but may still have clients ({}): drain again, with a longer --drain",
+            listed(drained.missing.iter().map(|host| format!("host {}: {}", host.node_name, host.reason)))
         );
         Ok(())
     }

@@ -38,7 +38,8 @@ impl NodeState {
     fn conflicts_over(&self, key: ClaimKey, has_older_hosts: bool) -> Vec<NameConflict<'_>> {
         let claims = self.claims_to(key);
         let holder = holder_among(&claims).map(|(node, _)| node);
-        let older_hosts = if has_older_hosts { self.older_hosts_with_namesake(key) } else { BTreeSet::new() };
+        let mut older_hosts = if has_older_hosts { self.older_hosts_with_namesake(key) } else { BTreeSet::new() };
+        older_hosts.retain(|node| self.machine.is_up(node));
         let is_undisputed = claims.len() == 1 && holder.is_some() && older_hosts.is_empty();
         if is_undisputed && (holder != Some(self.machine.me()) || self.claims.confirmed.contains(&key)) {
             return Vec::new();

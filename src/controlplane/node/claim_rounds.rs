@@ -41,7 +41,11 @@ pub type ClaimAnswers = BTreeMap<NodeId, Vec<KnownClaim>>;
 
 /// What a round has found out about the other hosts' claims to one key.
 struct RivalClaims {
+    /// As their own hosts have answered, or else as this node's entries have them.
     claims: BTreeMap<NodeId, NameClaim>,
+    /// What third hosts say of those that have not answered. It may be long outdated, so it decides nothing: a verdict
+    /// that it contradicts waits until gossip has corrected one side.
+    hearsay: Vec<(NodeId, NameClaim)>,
     /// Above every grant that any host has told of, also one that has ended: some host may still believe in that.
     next_number: u64,
 }
@@ -95,6 +99,8 @@ impl NodeState {
             {
                 if verdict.standing.grant().is_some() {
                     self.claims.confirmed.insert(key);
+                    // Also if no entry changes: see `withheld_addresses`.
+                    self.stale = true;
                 }
                 self.claims.open_since.remove(&key);
                 self.write_claim(now, key, Some(verdict));
@@ -128,14 +134,15 @@ impl NodeState {
     fn judge_claim(&self, now: Now, key: ClaimKey, round: &ClaimRound, answers: &ClaimAnswers) -> Option<NameClaim> {
         let me = self.machine.me();
         let own = self.claim_of(me, key)?;
-        let RivalClaims { claims: rivals, next_number } = self.rivals_by(answers, key);
+        let RivalClaims { claims: rivals, hearsay, next_number } = self.rivals_by(answers, key);
         let standby = |holder: NameClaim| Some(NameClaim { standing: ClaimStanding::Standby, routes: holder.routes });
         let granted = NameClaim { standing: ClaimStanding::Granted(next_number), ..own };
 
         if is_beaten(me, own, &rivals) {
             return standby(holder_among(&rivals)?.1);
         }
-        if !self.has_enough_answers(now, key, round, answers) {
+        let may_be_beaten = hearsay.iter().any(|rival| is_beaten(me, own, &[*rival].into()));
+        if may_be_beaten || !self.has_enough_answers(now, key, round, answers) {
             return None;
         }
         match own.standing {
@@ -150,7 +157,8 @@ impl NodeState {
             return standby(holder);
         }
         // The holder may only have stalled, or its daemon may be restarting.
-        if rivals.iter().any(|(node, rival)| rival.standing.has_names() && !self.peer_state(now, node).has_failed()) {
+        let mut known = rivals.clone().into_iter().chain(hearsay);
+        if known.any(|(node, rival)| rival.standing.has_names() && !self.peer_state(now, &node).has_failed()) {
             return None;
         }
 
@@ -177,27 +185,23 @@ impl NodeState {
         }
     }
 
-    /// A host that has answered knows its own claim best. For the others, the highest grant counts that anybody knows.
     fn rivals_by(&self, answers: &ClaimAnswers, key: ClaimKey) -> RivalClaims {
         let me = self.machine.me();
-        let mut reports: Vec<(NodeId, NodeId, NameClaim)> = Vec::new();
-        reports.extend(self.rivals_of(me, key).into_iter().map(|(node, claim)| (me, node, claim)));
-        for (source, known) in answers {
-            reports.extend(known.iter().filter(|it| it.key == key).map(|it| (*source, it.node, it.claim)));
-        }
-        let highest = reports.iter().filter_map(|(.., claim)| claim.standing.grant()).max().unwrap_or(0);
+        let mut claims = self.rivals_of(me, key);
+        let mut highest = claims.values().filter_map(|claim| claim.standing.grant()).max();
+        claims.retain(|node, _| !answers.contains_key(node));
 
-        let mut claims: BTreeMap<NodeId, NameClaim> = BTreeMap::new();
-        for (source, node, claim) in reports {
-            if node == me || !self.machine.replica().is_member(&node) || (answers.contains_key(&node) && source != node)
-            {
-                continue;
-            }
-            let rank = |it: &NameClaim| (it.standing.grant(), it.standing.has_names());
-            if claims.get(&node).is_none_or(|known| rank(known) < rank(&claim)) {
-                claims.insert(node, claim);
+        let mut hearsay = Vec::new();
+        for (source, known) in answers {
+            for &KnownClaim { node, claim, .. } in known.iter().filter(|it| it.key == key) {
+                highest = highest.max(claim.standing.grant());
+                if node == *source {
+                    claims.insert(node, claim);
+                } else if node != me && !answers.contains_key(&node) && self.machine.replica().is_member(&node) {
+                    hearsay.push((node, claim));
+                }
             }
         }
-        RivalClaims { claims, next_number: highest.saturating_add(1) }
+        RivalClaims { claims, hearsay, next_number: highest.unwrap_or(0).saturating_add(1) }
     }
 }

@@ -5,6 +5,7 @@
 //! this host's, and `claim_rounds` reaches the verdicts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use blake2::{Blake2s256, Digest};
 use serde::{Deserialize, Serialize};
@@ -21,15 +22,15 @@ use crate::tables::{COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL, EndpointRecord
 /// Declares that the containers of a Compose service are replicas, although they have state.
 pub const REPLICAS_LABEL: &str = "vxmesh.replicas";
 
-/// The names of one Compose service on one network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ClaimKey {
-    pub network: Id,
-    /// From [`claim_id`].
-    pub id: Id,
-}
+/// How many bytes of a [`ClaimKey`] stand for the network.
+const NETWORK_PART_LEN: usize = 16;
 
-/// The extension has the claiming node as its owner, and goes with the network.
+/// The names of one Compose service on one network: the start of the network's id, and the end of the [`claim_id`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClaimKey(Id);
+
+/// The extension has the claiming node as its owner, and the [`ClaimKey`] as its id. It outlives its network, so that a
+/// standby is still one when the network has been created again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameClaim {
     pub standing: ClaimStanding,
@@ -71,7 +72,7 @@ pub(super) struct ClaimTable {
 
 /// Stands for a Compose service in the keys of entries, so the hashed text is frozen.
 pub fn claim_id(project: &str, service: &str) -> Id {
-    Id(Blake2s256::digest(format!("{project} {service}")).into())
+    ClaimKey(Id(Blake2s256::digest(format!("{project} {service}")).into())).claim_id()
 }
 
 /// Whether a container's labels say that it is one of several replicas. Compose 1 writes YAML's `true` as `True`.
@@ -80,8 +81,13 @@ pub fn declares_replicas(labels: &BTreeMap<String, String>) -> bool {
 }
 
 impl ClaimKey {
-    pub fn of(endpoint: &EndpointRecord) -> Option<ClaimKey> {
-        Some(ClaimKey { network: endpoint.network, id: endpoint.marks.claim? })
+    pub(super) fn new(network: Id, mut claim_id: Id) -> ClaimKey {
+        claim_id.0[..NETWORK_PART_LEN].copy_from_slice(&network.0[..NETWORK_PART_LEN]);
+        ClaimKey(claim_id)
+    }
+
+    pub(super) fn of(endpoint: &EndpointRecord) -> Option<ClaimKey> {
+        Some(ClaimKey::new(endpoint.network, endpoint.marks.claim?))
     }
 
     /// The claim and the claiming node, if `key` is that of a claim.
@@ -90,15 +96,28 @@ impl ClaimKey {
             EntryKey::Extension(ExtensionKey {
                 kind: NameClaim::KIND,
                 owner: Some(node),
-                realm: Realm::Network(network),
+                realm: Realm::Cluster,
                 id,
-            }) => Some((ClaimKey { network, id }, node)),
+            }) => Some((ClaimKey(id), node)),
             _ => None,
         }
     }
 
+    pub(super) fn claim_id(self) -> Id {
+        ClaimKey::new(Id::FIRST, self.0).0
+    }
+
+    pub(super) fn is_on(self, network: Id) -> bool {
+        ClaimKey::new(network, self.0) == self
+    }
+
+    /// Where the extension with the claim of `node` is.
+    pub(super) fn place(self, node: NodeId) -> (Option<NodeId>, Realm, Id) {
+        (Some(node), Realm::Cluster, self.0)
+    }
+
     pub(super) fn entry_of(self, node: NodeId) -> EntryKey {
-        extensions::key::<NameClaim>(Some(node), Realm::Network(self.network), self.id)
+        extensions::key::<NameClaim>(Some(node), Realm::Cluster, self.0)
     }
 }
 
@@ -127,8 +146,8 @@ pub(super) fn holder_among(claims: &BTreeMap<NodeId, NameClaim>) -> Option<(Node
 
 impl NodeState {
     /// A host that has gone back to an earlier release leaves its claims behind, and cannot end them.
-    pub fn claim_of(&self, node: NodeId, key: ClaimKey) -> Option<NameClaim> {
-        let claim = self.machine.addition(Some(node), Realm::Network(key.network), key.id)?;
+    pub(super) fn claim_of(&self, node: NodeId, key: ClaimKey) -> Option<NameClaim> {
+        let claim = self.machine.addition(Some(node), Realm::Cluster, key.0)?;
         let is_member = node == self.machine.me() || self.machine.replica().is_member(&node);
         (is_member && self.knows_claims(&node)).then_some(claim)
     }
@@ -152,7 +171,7 @@ impl NodeState {
 
     /// The ids of this node's claims.
     pub fn own_claim_ids(&self) -> BTreeSet<Id> {
-        self.claims.own.iter().map(|key| key.id).into_set()
+        self.claims.own.iter().map(|key| key.claim_id()).into_set()
     }
 
     /// Whether a higher grant has replaced that on which the names of `node`'s endpoint depend. Each host decides that
@@ -196,11 +215,31 @@ impl NodeState {
         endpoint.marks.stands_by && claim.is_some_and(|claim| claim.standing != ClaimStanding::Standby)
     }
 
+    /// The addresses on this host that no name may lead to: those of standbys, and those of containers that their engine
+    /// has yet to describe, on the networks where they may turn out to be standbys.
+    pub fn withheld_addresses(&self) -> BTreeSet<IpAddr> {
+        let is_in_doubt = |key: &&ClaimKey| match self.claim_of(self.machine.me(), **key).map(|claim| claim.standing) {
+            Some(ClaimStanding::Standby) => true,
+            Some(ClaimStanding::Granted(_)) => !self.claims.confirmed.contains(key),
+            _ => false,
+        };
+        let in_doubt: Vec<&ClaimKey> = self.claims.own.iter().filter(is_in_doubt).collect();
+
+        let may_stand_by = |endpoint: &EndpointRecord| {
+            let is_undescribed =
+                endpoint.container.is_none() && self.attachments.get(&endpoint.id).is_some_and(|it| it.engine);
+            is_undescribed && in_doubt.iter().any(|key| key.is_on(endpoint.network))
+        };
+        let withheld =
+            self.tables.endpoints_here().filter(|endpoint| endpoint.marks.stands_by || may_stand_by(endpoint));
+        withheld.flat_map(|endpoint| &endpoint.addresses).copied().into_set()
+    }
+
     /// Whether the `routes` of an endpoint's container, which belongs to the Compose service `id`, are those of a holder
     /// on another host.
     pub fn has_routes_of_holder(&self, endpoint: &EndpointRecord, id: Id, routes: u64) -> bool {
         let node = self.other_node_of(endpoint).unwrap_or(self.machine.me());
-        let claims = self.claims_to(ClaimKey { network: endpoint.network, id });
+        let claims = self.claims_to(ClaimKey::new(endpoint.network, id));
         match holder_among(&claims) {
             Some((holder, claim)) => holder != node && claim.routes == routes,
             None => claims.get(&node).is_some_and(|own| own.standing == ClaimStanding::Standby && own.routes == routes),
@@ -215,16 +254,17 @@ impl NodeState {
 
     /// The hosts that know no claims, and have a container of the Compose service on the network.
     pub(super) fn older_hosts_with_namesake(&self, key: ClaimKey) -> BTreeSet<NodeId> {
-        let is_namesake = |node: NodeId, id: Id| {
-            let labels = EndpointLabels::read(&self.machine, node, key.network, id);
+        let is_namesake = |node: NodeId, network: Id, id: Id| {
+            let labels = EndpointLabels::read(&self.machine, node, network, id);
             let service = labels.get(COMPOSE_PROJECT_LABEL).zip(labels.get(COMPOSE_SERVICE_LABEL));
             let is_replica = declares_replicas(&labels) || labels.contains_key(SERVICE_LABEL);
-            !is_replica && service.is_some_and(|(project, service)| claim_id(project, service) == key.id)
+            !is_replica && service.is_some_and(|(project, service)| claim_id(project, service) == key.claim_id())
         };
 
         let older = self.machine.replica().others().filter(|node| !self.knows_claims(node));
         let endpoints = older.flat_map(|node| self.machine.endpoints_at(node));
-        let namesakes = endpoints.filter(|&(node, network, id, _)| network == key.network && is_namesake(node, id));
+        let namesakes =
+            endpoints.filter(|&(node, network, id, _)| key.is_on(network) && is_namesake(node, network, id));
         namesakes.map(|(node, ..)| node).into_set()
     }
 }
@@ -243,6 +283,7 @@ mod tests {
         {
             assert_eq!(body(&NameClaim { standing, routes: 9 }), EntryBody::Extension(bytes.to_vec()));
         }
-        assert_eq!(claim_id("shop", "db").short(), "cbfb177891c1");
+        let key = ClaimKey::new(Id([0x11; 32]), claim_id("shop", "db"));
+        assert_eq!(key.0.to_string(), "1111111111111111111111111111111153ccedf020cbdbb2384a466e57a68fb6");
     }
 }

@@ -6,7 +6,10 @@ use vxmesh_datapath::core::Now;
 
 use super::NodeState;
 use super::claim_table::{ClaimKey, ClaimStanding, NameClaim, holder_among, is_beaten};
-use crate::cluster::entry::{EntryKey, NodeId, Realm};
+use super::records::EndpointRotation;
+use crate::cluster::entry::{EntryKey, ExtensionKey, NodeId};
+use crate::cluster::extensions::ExtensionContent;
+use crate::compact::CollectBTree;
 use crate::tables::{EndpointRecord, Id};
 
 /// What a container of Compose with state asks for.
@@ -23,23 +26,52 @@ pub struct ClaimRequest {
 }
 
 impl NodeState {
-    /// Makes the claims that a running container lacks.
+    /// Makes the claims that a running container lacks, and gives up the names on the networks that it has left.
     pub(super) fn write_claims(&mut self, now: Now, request: &ClaimRequest) {
-        for &network in &request.networks {
-            let key = ClaimKey { network, id: request.id };
-            let standing = match self.claim_of(self.machine.me(), key).map(|claim| claim.standing) {
+        let me = self.machine.me();
+        let mut before = self.own_claims();
+        before.retain(|(key, _)| key.claim_id() == request.id);
+        // A standby lacks the data on a new network too.
+        let verdict = before.iter().map(|(_, claim)| *claim).find(|claim| claim.standing == ClaimStanding::Standby);
+
+        let keys = request.networks.iter().map(|network| ClaimKey::new(*network, request.id)).into_set();
+        for &key in &keys {
+            let with = |standing| NameClaim { standing, routes: request.routes };
+            let claim = match self.claim_of(me, key).map(|claim| claim.standing) {
                 Some(ClaimStanding::Standby) => continue,
-                None | Some(ClaimStanding::Shared) if request.predates_upgrade => ClaimStanding::Shared,
-                None | Some(ClaimStanding::Shared) => ClaimStanding::Pending,
-                Some(standing) => standing,
+                Some(ClaimStanding::Shared) if !request.predates_upgrade => with(self.standing_after_sharing(key)),
+                Some(standing) => with(standing),
+                None if request.predates_upgrade => verdict.unwrap_or(with(ClaimStanding::Shared)),
+                None => verdict.unwrap_or(with(ClaimStanding::Pending)),
             };
-            self.write_claim(now, key, Some(NameClaim { standing, routes: request.routes }));
+            self.write_claim(now, key, Some(claim));
         }
+
+        for (key, claim) in before {
+            if !keys.contains(&key)
+                && claim.standing != ClaimStanding::Standby
+                && self.endpoints_with_claim(me, key).is_empty()
+            {
+                self.write_claim(now, key, None);
+            }
+        }
+    }
+
+    /// What a shared claim becomes when its container is recreated. A user who has ended the split by stopping the
+    /// wrong database must not lose the right one's names to it.
+    fn standing_after_sharing(&self, key: ClaimKey) -> ClaimStanding {
+        let is_serious = |(node, rival): (&NodeId, &NameClaim)| match rival.standing {
+            ClaimStanding::Shared => !self.endpoints_with_claim(*node, key).is_empty(),
+            standing => standing != ClaimStanding::Standby,
+        };
+        let has_rival = self.rivals_of(self.machine.me(), key).iter().any(is_serious);
+        if has_rival { ClaimStanding::Pending } else { ClaimStanding::Granted(1) }
     }
 
     /// Ends this node's claims for the Compose services with these ids, of which it has no container any more.
     pub fn release_claims(&mut self, now: Now, ids: &BTreeSet<Id>) {
-        let ended: Vec<ClaimKey> = self.claims.own.iter().copied().filter(|key| ids.contains(&key.id)).collect();
+        let ended: Vec<ClaimKey> =
+            self.claims.own.iter().copied().filter(|key| ids.contains(&key.claim_id())).collect();
         for key in ended {
             self.write_claim(now, key, None);
         }
@@ -51,18 +83,28 @@ impl NodeState {
     }
 
     /// Takes along the claims of the node that this host was before it was removed. That node's grants have gone with
-    /// it, so a replacement need not have a higher number, and they must be asked for anew.
+    /// it, so a replacement need not have a higher number, and the names must be asked for anew.
     pub fn adopt_claims(&mut self, now: Now, claims: Vec<(ClaimKey, NameClaim)>) {
         for (key, claim) in claims {
-            let standing = if claim.standing.grant().is_some() { ClaimStanding::Pending } else { claim.standing };
-            if self.machine.replica().get(&EntryKey::Network(key.network)).is_some() {
-                self.write_claim(now, key, Some(NameClaim { standing, ..claim }));
-            }
+            let standing = if claim.standing.has_names() { ClaimStanding::Pending } else { claim.standing };
+            self.write_claim(now, key, Some(NameClaim { standing, ..claim }));
+        }
+    }
+
+    /// Deletes this node's claims and drains of endpoints from before a downgrade. The earlier release has not kept them
+    /// up to date: the standby of that time may be the only database now.
+    pub fn forget_rotation(&mut self, now: Now) {
+        let me = Some(self.machine.me());
+        let is_of_rotation = |key: &EntryKey| matches!(key, EntryKey::Extension(ExtensionKey { kind: NameClaim::KIND | EndpointRotation::KIND, owner, .. }) if *owner == me);
+        let keys: Vec<EntryKey> =
+            self.machine.replica().entries().map(|entry| entry.key).filter(is_of_rotation).collect();
+        for key in keys {
+            self.machine.write(now, key, None);
         }
     }
 
     pub(super) fn write_claim(&mut self, now: Now, key: ClaimKey, claim: Option<NameClaim>) {
-        self.machine.write_addition(now, (Some(self.machine.me()), Realm::Network(key.network), key.id), claim);
+        self.machine.write_addition(now, key.place(self.machine.me()), claim);
         if claim.is_some() {
             self.claims.own.insert(key);
         }
@@ -98,8 +140,10 @@ impl NodeState {
         if nodes == [node] {
             nodes.clear();
         }
-        let of_node = |node| self.endpoints_with_claim(node, key).into_iter().map(move |it| (node, it.id));
-        nodes.into_iter().flat_map(of_node).map(|(node, id)| EntryKey::Endpoint(node, key.network, id)).collect()
+        let of_node = |node| {
+            self.endpoints_with_claim(node, key).into_iter().map(move |it| EntryKey::Endpoint(node, it.network, it.id))
+        };
+        nodes.into_iter().flat_map(of_node).collect()
     }
 
     /// Follows the other hosts' claims: stands by if one has a higher grant. Then gives this host's endpoints their

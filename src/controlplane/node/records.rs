@@ -195,7 +195,7 @@ pub(super) fn write_endpoint_extensions(
 
 /// The extension has the endpoint's owner and id. An endpoint with the default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct EndpointRotation {
+pub(super) struct EndpointRotation {
     is_stopping: bool,
     is_drained: bool,
     claim: Option<Id>,

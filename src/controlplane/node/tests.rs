@@ -2,6 +2,7 @@
 
 mod additions;
 mod block_mtu;
+mod claims;
 mod compose_rules;
 mod container_model;
 mod endpoint_owners;

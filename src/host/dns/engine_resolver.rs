@@ -254,10 +254,12 @@ impl EngineRelay {
 
     /// What the client gets of the engine's `answer`, which is `None` after a timeout. Rules of a dry run learn their
     /// addresses from it. Enforced ones have come meanwhile, and believe no other resolver: the client must ask again.
+    /// So it must if the answer may lead to a standby.
     ///
     /// The `fallback` replaces a failure: dockerd may hang, or the name's container may just have exited.
     fn pass_on(&self, answer: Option<Vec<u8>>, fallback: Option<Vec<u8>>) -> Option<Vec<u8>> {
-        if !self.is_engine_in_path() {
+        let may_lead_to_standby = |answer| self.service.engine_names.may_lead_to_standby(answer);
+        if !self.is_engine_in_path() || answer.as_deref().is_some_and(may_lead_to_standby) {
             return None;
         }
 

@@ -18,6 +18,8 @@ pub(crate) struct UpgradeTime {
     /// A host that becomes a new node has been away for long, and its databases may have been replaced.
     pub(crate) node: NodeId,
     pub(crate) unix_nanos: u64,
+    /// Whether this daemon is the first since the upgrade.
+    pub(crate) is_now: bool,
 }
 
 impl UpgradeTime {
@@ -29,7 +31,7 @@ impl UpgradeTime {
         if last_release.is_none_or(|release| release >= Release::WITH_ROTATION) {
             let row = store.all::<BTreeSet<String>>(ENGINE_STATE)?.into_iter().find(|(stored, _)| *stored == key);
             let unix_nanos = row.and_then(|(_, texts)| texts.first()?.parse().ok());
-            return Ok(unix_nanos.map(|unix_nanos| UpgradeTime { node, unix_nanos }));
+            return Ok(unix_nanos.map(|unix_nanos| UpgradeTime { node, unix_nanos, is_now: false }));
         }
 
         let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -38,6 +40,6 @@ impl UpgradeTime {
         if let Err(e) = store.commit(|changes| changes.put(ENGINE_STATE, &key, &[unix_nanos.to_string()])) {
             tracing::warn!("cannot store the time of this upgrade: {e}");
         }
-        Ok(Some(UpgradeTime { node, unix_nanos }))
+        Ok(Some(UpgradeTime { node, unix_nanos, is_now: true }))
     }
 }

@@ -69,12 +69,16 @@ impl Control {
         };
         let left = self.wait_for_clients(&wait, &|| self.check_containers_still_drained(&containers)).await?;
 
+        let late_readers = left.late_readers.into_iter().map(|node_name| api::MissingNode {
+            node_name,
+            reason: "a proxy there may still route to them".to_owned(),
+        });
         Ok(api::DrainedContainers {
             warnings: self.undrainable_clients(&containers, &survey),
             containers: containers.into_iter().map(|container| container.name).collect(),
             direct: left.direct,
             busy: left.busy.into_iter().collect(),
-            missing: left.missing,
+            missing: left.missing.into_iter().chain(late_readers).collect(),
         })
     }
 
@@ -118,25 +122,17 @@ impl Control {
         Ok(containers)
     }
 
-    /// Fails if one of the containers is the last ready replica, unless the drain `is_forced`.
+    /// Fails if one of the containers is the last ready replica, or if that cannot be told, unless the drain `is_forced`.
     async fn check_replicas(&self, containers: &[NamedContainer], is_forced: bool) -> Result<ReplicaSurvey, Error> {
         let endpoints: Vec<EndpointRecord> = containers.iter().flat_map(|it| it.endpoints.clone()).collect();
         let deadline = Instant::now() + REPLICA_NEWS_TIMEOUT;
         loop {
             let survey = self.survey_replicas(&endpoints).await;
-            let Some(last) = containers.iter().find(|it| !is_forced && it.is_last_replica(&survey)) else {
-                return Ok(survey);
-            };
-
-            if Instant::now() >= deadline {
-                let has_routes = last.ids().any(|id| survey.routed.contains(&id));
-                let kind = if has_routes { " with the same traefik.* labels" } else { "" };
-                return Err(Error::conflict(format!(
-                    "no ready replica{kind} would be left for the clients of {}: start one first, or use --force",
-                    last.name
-                )));
+            match objection(containers, &survey).filter(|_| !is_forced) {
+                None => return Ok(survey),
+                Some(why) if Instant::now() >= deadline => return Err(Error::conflict(why)),
+                Some(_) => sleep(DRAIN_POLL_INTERVAL).await,
             }
-            sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
@@ -234,4 +230,19 @@ impl Control {
         }
         warnings
     }
+}
+
+/// Why the containers must not be drained without `--force`.
+fn objection(containers: &[NamedContainer], survey: &ReplicaSurvey) -> Option<String> {
+    if let Some(why) = &survey.failure {
+        return Some(format!("cannot tell whether a ready replica would be left, because {why}"));
+    }
+
+    let last = containers.iter().find(|container| container.is_last_replica(survey))?;
+    let has_routes = last.ids().any(|id| survey.routed.contains(&id));
+    let kind = if has_routes { " with the same traefik.* labels" } else { "" };
+    Some(format!(
+        "no ready replica{kind} would be left for the clients of {}: start one first, or use --force",
+        last.name
+    ))
 }

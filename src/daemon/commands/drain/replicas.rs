@@ -26,6 +26,8 @@ pub(super) struct ReplicaSurvey {
     pub(super) routed: BTreeSet<Id>,
     /// The networks of Docker's own that their containers are on.
     pub(super) bridges: BTreeSet<String>,
+    /// Why a host has not answered. Its containers then count as healthy, and as without labels.
+    pub(super) failure: Option<String>,
 }
 
 /// An endpoint, with what Docker says of its container. Other engines and hosts with 0.10 say nothing.
@@ -54,8 +56,9 @@ impl Control {
         let hosts = self.hosts_on(&networks).into_iter().filter(|host| self.has_rotation(host));
         let answers = self.query_cluster(hosts.map(|host| self.roles_of(host, networks.clone())).collect()).await;
 
+        let failure = answers.iter().find_map(|answer| answer.as_ref().err()).map(Error::to_string);
         let roles: Vec<ContainerRole> = answers.into_iter().flatten().flatten().collect();
-        survey(&self.lock().node, drained, &roles)
+        ReplicaSurvey { failure, ..survey(&self.lock().node, drained, &roles) }
     }
 
     /// The hosts that are up and have endpoints on `networks`, this one included.

@@ -64,6 +64,8 @@ pub(super) struct RemainingClients {
     pub(super) busy: BTreeSet<String>,
     pub(super) direct: Vec<api::DirectConnections>,
     pub(super) missing: Vec<api::MissingNode>,
+    /// The names of the hosts with a reader that may still use the endpoints.
+    pub(super) late_readers: Vec<String>,
 }
 
 /// What the polls have found so far.
@@ -105,14 +107,15 @@ impl Control {
             self.wait_for_direct_clients(wait, &mut progress, check).await?;
         }
 
-        let DrainProgress { busy_by_host, mut errors, remaining, .. } = progress;
+        let DrainProgress { busy_by_host, hosts_with_readers, mut errors, remaining, .. } = progress;
         for host in busy_by_host.into_keys() {
             errors.entry(host).or_insert_with(|| "it did not confirm that its connections have closed".to_owned());
         }
         let machine = &self.lock().node.machine;
         let missing = errors.into_iter().filter(|(host, _)| *host == machine.me() || machine.is_up(host));
         let missing = missing.map(|(host, reason)| api::MissingNode { node_name: machine.name_of(&host), reason });
-        Ok(RemainingClients { missing: missing.collect(), ..remaining })
+        let late_readers = hosts_with_readers.iter().map(|host| machine.name_of(host)).collect();
+        Ok(RemainingClients { missing: missing.collect(), late_readers, ..remaining })
     }
 
     /// Polls the hosts until none has flows to the endpoints, or until they have had time to answer after the last

@@ -59,7 +59,17 @@ pub(super) fn diagnose(
         return Ok(UnresolvedTarget::Service { service: service.id, network: network.id });
     }
 
-    if let Some((endpoint, network)) = endpoints.iter().find(|(_, network)| is_chosen(network))
+    let on_chosen = endpoints.iter().filter(|(_, network)| is_chosen(network));
+    let found = on_chosen.min_by_key(|(endpoint, _)| endpoint.marks.stands_by);
+    if let Some((standby, network)) = found.filter(|(endpoint, _)| endpoint.marks.stands_by) {
+        let container = node.container_name(standby);
+        let advice = format!(
+            "{container} has a volume and stands by for another host's container, which does not run: start that one, or \
+             see `vxmesh status --cluster`"
+        );
+        return Err(steps.fail(StepKind::Name, format!("{name} has no address on {}", network.name), advice));
+    }
+    if let Some((endpoint, network)) = found
         && let Some(ip) = endpoint.addresses.first()
     {
         steps.impaired(

@@ -93,12 +93,18 @@ impl ReaderListener {
         }
     }
 
-    /// Tells a drain whether the reader has stopped using those of the `replaced` endpoints that it sees.
-    pub(super) fn state(&self, replaced: &[Id]) -> ReaderState {
-        let has_moved_on = self.view.borrow().as_ref().is_some_and(|view| {
-            let mut seen = view.containers.iter().flat_map(|container| container.summary.endpoints());
-            seen.all(|id| !replaced.contains(&id) || self.progress.has_left(&id, Instant::now()))
-        });
+    /// Tells a drain whether the reader has stopped using those of the `replaced` endpoints that are on its
+    /// networks, and that it sees. Each comes with its network.
+    pub(super) fn state(&self, replaced: &BTreeMap<Id, Id>) -> ReaderState {
+        let is_in_reach = |id: &Id| replaced.get(id).is_some_and(|network| self.networks().any(|own| own == *network));
+        let has_moved_on = match self.view.borrow().as_ref() {
+            Some(view) => {
+                let seen = view.containers.iter().flat_map(|container| container.summary.endpoints());
+                seen.filter(is_in_reach).all(|id| self.progress.has_left(&id, Instant::now()))
+            }
+            // It may still use the list of the daemon before.
+            None => !replaced.keys().any(is_in_reach),
+        };
         ReaderState { endpoints: self.namespace.networks.keys().copied().collect(), has_moved_on }
     }
 }

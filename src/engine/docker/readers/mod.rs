@@ -45,7 +45,7 @@ use super::containers::summary::ContainerSummary;
 use super::containers::tracker::ReaderLabel;
 use super::ids::{ContainerId, DockerNetworkId};
 use super::state::DockerDriver;
-use crate::api::drain::ContainerRole;
+use crate::api::drain::{ContainerRole, ReaderState};
 use crate::daemon::ContainerMessage;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::monitor::supervisor::Job;
@@ -112,7 +112,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
                         continue;
                     }
                     ContainerMessage::Readers(replaced, reply) => {
-                        _ = reply.send(readers.listeners.values().map(|it| it.state(&replaced)).collect());
+                        _ = reply.send(readers.states(&replaced));
                         continue;
                     }
                 },
@@ -217,6 +217,14 @@ impl Readers {
             }
         }
         kept
+    }
+
+    /// Whether each reader has stopped using the `replaced` endpoints.
+    fn states(&self, replaced: &[Id]) -> Vec<ReaderState> {
+        let networks = self.docker.control.read_node(|node, _| {
+            replaced.iter().filter_map(|id| Some((*id, node.tables.get_endpoint(id)?.network))).into_map()
+        });
+        self.listeners.values().map(|listener| listener.state(&networks)).collect()
     }
 
     /// What a drain needs to know of this host's containers that have an endpoint on one of `networks`.

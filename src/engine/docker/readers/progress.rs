@@ -22,7 +22,7 @@ struct Withdrawals {
     event_streams: usize,
 }
 
-/// Counts one of the reader's streams of events until it is dropped.
+/// Counts one of the reader's streams with events of health until it is dropped.
 pub(super) struct EventSubscription(ReaderProgress);
 
 impl ReaderProgress {
@@ -41,7 +41,7 @@ impl ReaderProgress {
         EventSubscription(self.clone())
     }
 
-    /// Whether the reader has had time to stop using an endpoint. One that follows no events need not have fetched the
+    /// Whether the reader has had time to stop using an endpoint. One that ignores those events need not have fetched the
     /// list: Prometheus does that once a minute, and its idle connection would otherwise fail every drain.
     pub(super) fn has_left(&self, endpoint: &Id, now: Instant) -> bool {
         let withdrawals = self.lock();

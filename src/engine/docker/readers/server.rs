@@ -141,7 +141,10 @@ fn answer<B>(request: &Request<B>, views: ViewReceiver, progress: &ReaderProgres
             Some(network) => json_response(&json!(network)),
             None => error(404, &format!("network {named} not found")),
         },
-        (ReaderCall::Events(filter), Some(_)) => events(views, filter, progress.subscribe(), budget),
+        (ReaderCall::Events(filter), Some(_)) => {
+            let subscription = filter.accepts("health_status: unhealthy").then(|| progress.subscribe());
+            events(views, filter, subscription, budget)
+        }
     }
 }
 
@@ -163,7 +166,12 @@ fn info(view: &ReaderView) -> Value {
 
 /// Streams the events of each new view. Views that come while the client does not read are merged. The first event
 /// comes at once, because Traefik lists before it subscribes, and would miss a change in between.
-fn events(views: ViewReceiver, filter: EventFilter, subscription: EventSubscription, budget: TimeBudget) -> Response {
+fn events(
+    views: ViewReceiver,
+    filter: EventFilter,
+    subscription: Option<EventSubscription>,
+    budget: TimeBudget,
+) -> Response {
     let nothing_seen: Option<Arc<ReaderView>> = None;
     let lines = stream::unfold((views, filter, nothing_seen), move |(mut views, filter, mut seen)| {
         // The stream owns the subscription, which so ends with it.

@@ -20,6 +20,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::dns::stub::StubReply;
 use vxmesh_controlplane::dns::{DnsZone, name_in_address_query};
 use vxmesh_controlplane::node::{NamespaceId, NodeState};
 use vxmesh_controlplane::rotation::Rotation;
@@ -75,6 +76,8 @@ pub(crate) struct EngineNames {
     sandboxes: ArcSwap<BTreeMap<NamespaceId, Vec<EndpointZone>>>,
     /// This host's endpoints that take no new clients.
     out_of_rotation: ArcSwap<BTreeMap<Id, Rotation>>,
+    /// From [`NodeState::withheld_addresses`].
+    withheld_addresses: ArcSwap<BTreeSet<IpAddr>>,
     started: Instant,
 }
 
@@ -84,6 +87,7 @@ impl Default for EngineNames {
             described: watch::Sender::default(),
             sandboxes: ArcSwap::default(),
             out_of_rotation: ArcSwap::default(),
+            withheld_addresses: ArcSwap::default(),
             started: Instant::now(),
         }
     }
@@ -163,6 +167,15 @@ impl EngineNames {
         }
         self.sandboxes.store(Arc::new(sandboxes));
         self.out_of_rotation.store(Arc::new(out_of_rotation));
+        self.withheld_addresses.store(Arc::new(node.withheld_addresses()));
+    }
+
+    /// Whether an answer of Docker's resolver may lead to a standby. After a boot, dockerd starts its containers before
+    /// it describes any, and only its own resolver knows their names until then.
+    pub(super) fn may_lead_to_standby(&self, answer: &[u8]) -> bool {
+        let withheld = self.withheld_addresses.load();
+        let addresses = || StubReply::read(answer).and_then(|reply| reply.addresses).unwrap_or_default();
+        !withheld.is_empty() && addresses().iter().any(|ip| withheld.contains(ip))
     }
 
     /// Makes queries wait for the names whose verdict is still to come, and ends the wait for the others. A container

@@ -41,8 +41,8 @@ problems! {
             Or "let this one take over with `docker compose rm --stop --force {service}` and `docker compose up -d \
                 {service}` on {host}";
         Cluster names_split[container](host, hosts, service) after 2 s =>
-            "the clients of container {container} on host {host} are split with its namesake on {hosts}"
-            Because "it has a volume, and one of them was created under vxmesh 0.10 or earlier"
+            "the clients of container {container} are split between hosts"
+            Because "{host} and {hosts} each have it with a volume, and one was created under vxmesh 0.10 or earlier"
             Do "remove the wrong one with `docker compose rm --stop --force {service}`"
             Or "move the service: remove it on all hosts, copy its data, and start it on one"
             Or "give all the label vxmesh.replicas=true if they are replicas";
