@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::account::TABLES_PER_ACCOUNT;
+use super::account::{ContainerAccount, TABLES_PER_ACCOUNT};
 use super::connection_check::{ConnectionCheck, MAX_REVIEW_INTERVAL};
 use super::connmark::{NO_RULES_EPOCH, ServerNameState};
 use super::deny_reason::{Denial, DenialCause, DeniedAttempt, ResolverOutcome};
-use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
+use super::key::{ConnectionEvent, ConnectionHasher, ConnectionKey, TapDirection};
 use super::record::ConnectionRecord;
 use super::reject_packets::PolicyNotice;
 use super::rule_lookup::ContainerRules;
@@ -27,23 +27,18 @@ impl ConnectionTable {
     /// Applies a new plan to the firewall. A new epoch makes all stored verdicts stale, so each connection's next
     /// packet is judged again. Idle connections are judged by a review, which this schedules.
     pub fn replan(&mut self, plan: &Plan, now: Now) {
-        let ConnectionTable { accounts, policy, .. } = self;
+        let ConnectionTable { accounts, hasher, of_host, policy, .. } = self;
         policy.next_epoch();
 
         for (account, port) in accounts.iter_mut().zip((0..).map(PortId)) {
-            let Some(account) = account else { continue };
+            // The records of a detached container keep their verdicts for its last report.
+            let Some(account) = account.as_mut().filter(|_| plan.port(port).is_some()) else { continue };
             if plan.policy(port).is_some() {
                 account.epoch = policy.epoch;
             } else if std::mem::replace(&mut account.epoch, NO_RULES_EPOCH) != NO_RULES_EPOCH {
                 // The container has lost its last rule.
-                let open = account.records_mut(0..TABLES_PER_ACCOUNT).filter(|record| !record.is_closed());
-                for ConnectionRecord { connmark, .. } in open {
-                    connmark.set_verdict(None, NO_RULES_EPOCH);
-                    // Without rules, no connection needs to wait for its TLS server name to be judged.
-                    if connmark.server_name == ServerNameState::Awaited {
-                        connmark.server_name = ServerNameState::Unread;
-                    }
-                }
+                of_host.remove(end_refused(account, hasher, now));
+                clear_verdicts(account);
                 policy.forget(port);
             }
         }
@@ -209,5 +204,28 @@ impl ConnectionTable {
     /// Whether [`ConnectionTable::save`] would give something new since the last call.
     pub(crate) fn take_unsaved(&mut self) -> bool {
         std::mem::take(&mut self.policy.output.has_unsaved)
+    }
+}
+
+/// Ends a container's refused connections, and returns their number. Without their verdicts, they would be reported as
+/// unanswered.
+fn end_refused(account: &mut ContainerAccount, hasher: &ConnectionHasher, now: Now) -> usize {
+    let refused = account.records().filter(|record| record.connmark.is_refused() && !record.is_closed());
+    let keys: Vec<ConnectionKey> = refused.map(|record| record.key).collect();
+    for key in &keys {
+        account.evict(hasher, *key, now);
+    }
+    keys.len()
+}
+
+/// Lets all open connections of a container pass.
+fn clear_verdicts(account: &mut ContainerAccount) {
+    let open = account.records_mut(0..TABLES_PER_ACCOUNT).filter(|record| !record.is_closed());
+    for ConnectionRecord { connmark, .. } in open {
+        connmark.set_verdict(None, NO_RULES_EPOCH);
+        // Without rules, no connection needs to wait for its TLS server name to be judged.
+        if connmark.server_name == ServerNameState::Awaited {
+            connmark.server_name = ServerNameState::Unread;
+        }
     }
 }

@@ -405,6 +405,40 @@ fn refusals_are_reported_each_and_announced_once_in_ten_seconds() {
 }
 
 #[test]
+fn a_container_that_is_detached_at_once_reports_its_refusals() {
+    for (rule, is_dropped) in [("deny 10.0.0.3", true), ("deny 10.0.0.3 dry-run", false)] {
+        let mut wall = Firewall::new(&[rule]);
+        assert_eq!(wall.tcp(Sent, call(5000, "10.0.0.3:80"), SYN).is_err(), is_dropped);
+
+        wall.table.replan(&Plan::new(1, ip("192.0.2.1"), []), wall.now);
+        wall.table.close(WEB, wall.now, &|_, _| None);
+
+        let reports = wall.table.take_reports();
+        let [connection] = &reports[0].connections[..] else { panic!("{reports:?}") };
+        assert!(connection.denial.is_some_and(|denial| denial.rule().is_some()), "{rule}: {connection:?}");
+        assert_eq!(connection.outcome == ConnectionOutcome::Dropped(DropReason::Policy), is_dropped);
+    }
+}
+
+#[test]
+fn a_refusal_is_still_reported_after_the_last_rule_is_removed() {
+    let mut wall = Firewall::new(&["deny 10.0.0.3"]);
+    let metrics = call(5000, "10.0.0.3:8125");
+    assert_eq!(wall.udp(Sent, metrics), DENIED);
+
+    wall.set(&[]);
+    assert_eq!(wall.udp(Sent, metrics), Ok(()));
+
+    let connections = wall.wait(HOUR).into_iter().flat_map(|report| report.connections);
+    let ended = connections.filter(|connection| connection.stage != ConnectionStage::Open);
+    let outcomes: Vec<_> = ended.map(|connection| (connection.outcome, connection.denial.is_some())).collect();
+    assert_eq!(
+        outcomes,
+        [(ConnectionOutcome::Dropped(DropReason::Policy), true), (ConnectionOutcome::Forwarded, false)]
+    );
+}
+
+#[test]
 fn a_full_table_refuses_new_connections_and_refused_ones_do_not_fill_it() {
     let mut wall = Firewall::new(&["allow 10.0.0.3"]);
     wall.table.of_host.add(MAX_RECORDS_PER_HOST);
