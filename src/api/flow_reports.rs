@@ -257,6 +257,12 @@ pub struct LinkReport {
     /// The ends, the verdict and the traffic.
     #[serde(flatten)]
     pub link: Link,
+    /// The client's address, if the client is neither a container nor of kind `others`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_ip: Option<IpAddr>,
+    /// The seconds since the last packet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_seen_seconds: Option<u64>,
     /// The workloads.
     #[serde(flatten)]
     pub workloads: Workloads,

@@ -94,6 +94,7 @@ impl LinkFolding<'_> {
             FoldStep::PeerToWorkload => {
                 peer.merge_into_group();
                 report.link.destination_ip = None;
+                report.source_ip = None;
             }
             FoldStep::OwnToWorkload => own.merge_into_workload_on_its_host(),
             // A single host's report keeps the host's name, because other hosts believe its rows only then.
@@ -195,12 +196,12 @@ fn size(it: &LinkReport) -> Reverse<(u64, u64)> {
     Reverse((it.link.amounts.bytes(), it.link.connections))
 }
 
-/// All of a link but its counters.
-fn identity(LinkReport { link, workloads, refusal }: &LinkReport) -> impl Ord + '_ {
+/// All of a link but its counters and its age.
+fn identity(LinkReport { link, source_ip, workloads, refusal, .. }: &LinkReport) -> impl Ord + '_ {
     let service = link.destination_service.as_ref().map(|service| &service.name);
     let fate = (link.fate.verdict.name(), &link.fate.drop_reason_desc, &link.fate.reason);
     let target = (service, link.destination_ip, &link.protocol, link.destination_port);
-    (&link.source, &link.destination, target, fate, workloads, refusal)
+    (&link.source, source_ip, &link.destination, target, fate, workloads, refusal)
 }
 
 fn merge_equal(links: &mut Vec<LinkReport>) {
@@ -210,6 +211,7 @@ fn merge_equal(links: &mut Vec<LinkReport>) {
         if is_equal {
             sum.link.connections = sum.link.connections.saturating_add(more.link.connections);
             sum.link.amounts.include(more.link.amounts);
+            sum.last_seen_seconds = sum.last_seen_seconds.into_iter().chain(more.last_seen_seconds).min();
         }
         is_equal
     });

@@ -41,31 +41,46 @@ const FLOW_RETENTION: Duration = Duration::from_secs(3600);
 /// How long a container is reported after it has overflowed the connection table.
 const OVERFLOW_WARNING_TIME: Duration = Duration::from_secs(10);
 
-/// A sliding window over a link's traffic: `(bucket number, sum)`, the oldest first.
+/// A sliding window over a link's traffic.
 #[derive(Debug, Default)]
-struct LinkWindow(VecDeque<(u64, LinkTraffic)>);
+struct LinkWindow {
+    /// `(bucket number, sum)`, the oldest first.
+    buckets: VecDeque<(u64, LinkTraffic)>,
+    last_added: Now,
+}
 
 impl LinkWindow {
     fn add(&mut self, share: LinkTraffic, now: Now) {
-        match self.0.back_mut() {
+        self.last_added = now;
+        match self.buckets.back_mut() {
             Some((slot, sum)) if *slot == slot_of(now) => *sum += share,
-            _ => self.0.push_back((slot_of(now), share)),
+            _ => self.buckets.push_back((slot_of(now), share)),
         }
     }
 
     /// Drops buckets older than a minute. Returns whether any are left.
     fn age(&mut self, now: Now) -> bool {
-        self.0.retain(|(slot, _)| slot + LINK_BUCKETS >= slot_of(now));
-        !self.0.is_empty()
+        self.buckets.retain(|(slot, _)| slot + LINK_BUCKETS >= slot_of(now));
+        !self.buckets.is_empty()
     }
 
     fn sum(&self) -> LinkTraffic {
         let mut sum = LinkTraffic::default();
-        for (_, share) in &self.0 {
+        for (_, share) in &self.buckets {
             sum += *share;
         }
         sum
     }
+}
+
+/// A link of the last minute.
+#[derive(Debug)]
+pub(super) struct RecentLink {
+    pub(super) parties: FlowParties,
+    pub(super) link: TrafficLink,
+    pub(super) sum: LinkTraffic,
+    /// The time since its last traffic was reported.
+    pub(super) idle: Duration,
 }
 
 fn slot_of(now: Now) -> u64 {
@@ -274,8 +289,8 @@ impl ContainerHistory {
         })
     }
 
-    fn all_links(&self) -> impl Iterator<Item = (&FlowParties, &TrafficLink, LinkTraffic)> {
-        self.links.iter().chain(&self.folded).map(|((parties, link), minute)| (parties, link, minute.sum()))
+    fn all_links(&self) -> impl Iterator<Item = (&FlowParties, &TrafficLink, &LinkWindow)> {
+        self.links.iter().chain(&self.folded).map(|((parties, link), minute)| (parties, link, minute))
     }
 
     /// Sums this history up as the container's row in the traffic report: its present rates, its totals, and the bytes
@@ -283,7 +298,8 @@ impl ContainerHistory {
     fn show(&self, container: &NamedParty, now: Now) -> api::ContainerReport {
         let mut last_minute_bytes = self.served.sum().traffic.bytes();
         let mut refused = 0;
-        for (_, link, sum) in self.all_links() {
+        for (_, link, minute) in self.all_links() {
+            let sum = minute.sum();
             last_minute_bytes += sum.traffic.bytes();
             if is_refused(link) {
                 refused += sum.connections;
@@ -500,9 +516,15 @@ impl TrafficHistory {
     }
 
     /// The links of the last minute, but for those that another node reports.
-    pub(super) fn links(&self) -> Vec<(FlowParties, TrafficLink, LinkTraffic)> {
+    pub(super) fn links(&self, now: Now) -> Vec<RecentLink> {
         let all = self.containers.values().flat_map(ContainerHistory::all_links);
-        all.map(|(parties, link, sum)| (parties.clone(), link.clone(), sum)).collect()
+        let recent = all.map(|(parties, link, minute)| RecentLink {
+            parties: parties.clone(),
+            link: link.clone(),
+            sum: minute.sum(),
+            idle: now.saturating_sub(minute.last_added),
+        });
+        recent.collect()
     }
 
     /// The retained connections with numbers above `after`, in no particular order.
@@ -593,6 +615,25 @@ mod tests {
 
         history.expire(FLOW_RETENTION + 2 * span);
         assert!(history.containers.is_empty(), "{:?}", history.containers);
+    }
+
+    #[test]
+    fn a_link_says_when_it_was_last_seen() {
+        let owner = LocalEndpointKey { vni: Vni::new(1).unwrap(), mac: Mac([2; 6]) };
+        let refused = ended_connection(owner, ConnectionOutcome::Dropped(DropReason::Policy));
+        let mut history = TrafficHistory::new(0);
+        for second in [3, 12] {
+            let links = vec![(refused.link(), LinkTraffic { connections: 1, ..LinkTraffic::default() })];
+            let span = Duration::from_secs(1);
+            let report =
+                ConnectionReport { owner, span, links, connections: Vec::new(), left_out: 0, unrecorded: 0, open: 0 };
+            history.take(report, Now::from_secs(second), &mut |_| {});
+        }
+
+        let links = history.links(Now::from_secs(32));
+
+        let [RecentLink { parties, link, sum, idle }] = &links[..] else { panic!("{links:?}") };
+        assert_eq!(parties.link(link, *sum, *idle).last_seen_seconds, Some(20));
     }
 
     #[test]

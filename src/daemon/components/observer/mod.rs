@@ -301,11 +301,12 @@ impl TrafficObserver {
         self.catch_up();
 
         let history = locked(&self.history);
-        let containers = history.containers(self.shared.dataplane.now()).map(|(shown, _)| shown).collect();
-        let links = if query.no_links { Vec::new() } else { history.links() };
+        let now = self.shared.dataplane.now();
+        let containers = history.containers(now).map(|(shown, _)| shown).collect();
+        let links = if query.no_links { Vec::new() } else { history.links(now) };
         drop(history);
 
-        let mut links = links.iter().map(|(parties, link, sum)| parties.link(link, *sum)).collect();
+        let mut links = links.iter().map(|recent| recent.parties.link(&recent.link, recent.sum, recent.idle)).collect();
         let focus = query.focus.as_deref().unwrap_or_default();
         let host = Some(&*self.shared.options.name);
         let folded_links = LinkFolding { max_links: max_links.min(MAX_NODE_LINKS), focus, host }.apply(&mut links);

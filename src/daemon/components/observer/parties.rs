@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::connections::{
@@ -162,9 +162,12 @@ impl FlowParties {
         self.refusal.as_deref().cloned().unwrap_or_default()
     }
 
-    /// A link of the last minute.
-    pub(super) fn link(&self, link: &TrafficLink, share: LinkTraffic) -> api::LinkReport {
+    /// A link of the last minute, which has had no traffic for `idle`.
+    pub(super) fn link(&self, link: &TrafficLink, share: LinkTraffic, idle: Duration) -> api::LinkReport {
         let (source, destination, workloads) = self.client_and_server();
+        let source_ip = link.peer.filter(|_| !self.outgoing && source.kind != PartyKind::Container);
+        let last_seen_seconds = Some(idle.as_secs());
+
         let traffic = if self.is_seen_by_client() { Default::default() } else { share.traffic };
         let link = api::Link {
             source,
@@ -177,7 +180,7 @@ impl FlowParties {
             connections: share.connections,
             amounts: if self.outgoing { traffic } else { traffic.reversed() }.into(),
         };
-        api::LinkReport { link, workloads, refusal: self.refusal() }
+        api::LinkReport { link, source_ip, last_seen_seconds, workloads, refusal: self.refusal() }
     }
 
     /// What a rule would have to allow for an outgoing link. `None` for what rules do not name, such as the gateway.

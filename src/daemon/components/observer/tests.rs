@@ -25,7 +25,8 @@ fn link(client: usize, server: usize) -> LinkReport {
         connections: 1,
         amounts: Amounts { sent_bytes, ..Amounts::default() },
     };
-    LinkReport { link, workloads: Workloads { source_workload, destination_workload }, refusal: Default::default() }
+    let workloads = Workloads { source_workload, destination_workload };
+    LinkReport { link, source_ip: None, last_seen_seconds: None, workloads, refusal: Default::default() }
 }
 
 fn sums(links: &[LinkReport]) -> BTreeMap<(Workloads, &'static str), (u64, u64)> {
