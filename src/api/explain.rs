@@ -15,7 +15,8 @@ use vxmesh_datapath::wire::protocol::Protocol;
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Explain {
-    /// The container: an endpoint's name or id.
+    /// The container: an endpoint's name or id. Or the address of a client outside, to check the ingress rules of the
+    /// container or service `to`.
     pub from: String,
     /// The destination, in the syntax of [`Destination`].
     pub to: String,
@@ -42,7 +43,7 @@ impl ExplainIngress {
         let text = self.to.trim();
         let port = text.strip_prefix("*:").or(text.strip_prefix(':')).unwrap_or(text);
         match format!("0.0.0.0:{port}").parse().or_else(|_| text.parse()) {
-            Ok(Destination { host, port: Some((port, protocol)) }) => {
+            Ok(Destination { host, port: Some((port, protocol)), .. }) => {
                 let is_any = host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
                 let host = if is_any { None } else { Some(host) };
                 Ok((host, port, protocol))
@@ -55,13 +56,17 @@ impl ExplainIngress {
     }
 }
 
-/// A destination, such as `db`, `db:5432`, `192.0.2.7:53/udp` or `[fd00::7]:80`. A URL stands for its host and port.
+/// A destination, such as `db`, `db:5432`, `192.0.2.7:53/udp`, `[fd00::7]:80` or `db/icmp`. A URL stands for its host
+/// and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Destination {
     /// A name or an address.
     pub host: String,
     /// The port, with TCP or UDP.
     pub port: Option<(u16, Protocol)>,
+    /// Whether it is about ICMP, as for a ping. It has no port then.
+    pub is_icmp: bool,
 }
 
 impl FromStr for Destination {
@@ -72,7 +77,7 @@ impl FromStr for Destination {
         destination.ok_or_else(|| {
             format!(
                 "{text:?} is not a valid destination: write a name or an address with a port, such as db:5432, \
-                 192.0.2.7:53/udp or [fd00::7]:80"
+                 192.0.2.7:53/udp or [fd00::7]:80, or db/icmp for a ping"
             )
         })
     }
@@ -89,13 +94,19 @@ fn parse_url(url: &str) -> Option<Destination> {
 
     let (port, _) = ports.range.filter(|(first, last)| first == last)?;
     let protocol = ports.protocol.and_then(Protocol::numbered);
-    Some(Destination { host, port: protocol.map(|protocol| (port, protocol)) })
+    Some(Destination { host, port: protocol.map(|protocol| (port, protocol)), is_icmp: false })
 }
 
-/// Parses `HOST[:PORT][/tcp|/udp]`.
+/// Parses `HOST[:PORT][/tcp|/udp]` or `HOST/icmp`.
 fn parse_host_port(text: &str) -> Option<Destination> {
     let (place, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let protocol = Protocol::named(&protocol.to_ascii_lowercase())?;
+    let protocol = protocol.to_ascii_lowercase();
+    if matches!(&*protocol, "icmp" | "icmpv6") {
+        let destination = parse_host_port(place).filter(|destination| destination.port.is_none())?;
+        return Some(Destination { is_icmp: true, ..destination });
+    }
+
+    let protocol = Protocol::named(&protocol)?;
     if protocol == Protocol::Sctp {
         return None;
     }
@@ -110,7 +121,7 @@ fn parse_host_port(text: &str) -> Option<Destination> {
     if port == Some(0) {
         return None;
     }
-    Some(Destination { host, port: port.map(|port| (port, protocol)) })
+    Some(Destination { host, port: port.map(|port| (port, protocol)), is_icmp: false })
 }
 
 /// Parses `NAME[:PORT]`.
@@ -129,6 +140,7 @@ fn parse_name_port(text: &str) -> Option<(String, Option<u16>)> {
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.port {
+            None if self.is_icmp => write!(f, "{}/icmp", self.host),
             None => f.write_str(&self.host),
             Some((port, protocol)) if self.host.contains(':') => {
                 write!(f, "[{}]:{port}/{protocol}", self.host)
@@ -142,11 +154,16 @@ impl fmt::Display for Destination {
 /// address, backend or host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[non_exhaustive]
 pub struct Explanation {
     /// The steps, in the order that a packet takes.
     pub steps: Vec<Step>,
     /// The cause and its remedy, in one sentence; `None` if no step found a problem.
     pub problem: Option<String>,
+    /// The shell command in `problem` that changes the rules so that they allow the connection. Several commands are
+    /// joined by `&&`. Missing if rules are not the cause, or if a container's label must be edited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
 }
 
 /// One step of an [`Explanation`].
@@ -205,6 +222,8 @@ mod tests {
             (" db.blue:5432 ", "db.blue:5432/tcp"),
             ("192.0.2.7:53/UDP", "192.0.2.7:53/udp"),
             ("fd00::7", "fd00::7"),
+            ("db/ICMP", "db/icmp"),
+            ("fd00::7/icmpv6", "fd00::7/icmp"),
             ("https://PyPI.org/simple/?a=b", "pypi.org:443/tcp"),
             ("http://[fd00::7]:8080", "[fd00::7]:8080/tcp"),
             ("[fd00:0::7]:80", "[fd00::7]:80/tcp"),

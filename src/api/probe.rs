@@ -26,6 +26,9 @@ pub(crate) enum ProbeQuery {
     Port { port: u16, protocol: Protocol },
     /// Calls the sender's published port at these addresses. Returns [`super::Explanation`].
     CallBack { port: u16, protocol: Protocol, addresses: Vec<IpAddr> },
+    /// Returns the key of the endpoint's label or annotation that has this `deny` rule, or the allowlist that lacks
+    /// this `allow` rule. `null` if there is none.
+    LabelOfRule { endpoint: Id, rule: String },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -11,19 +11,26 @@ use crate::client::{Client, path};
 ///
 /// Acts like a program in the container: resolves the name using the container's resolv.conf, then connects to each
 /// address and each service backend. TCP connections are closed immediately, and UDP probes are empty datagrams. On
-/// failure, shows where the packets stop, suggests a fix and exits with status 1.
+/// failure, shows where the packets stop, suggests a fix and exits with status 1. If rules refuse the connection,
+/// the fix is the narrowest command that allows it.
+///
+/// For ICMP, and for a client outside, the rules are evaluated without sending anything.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh explain web db:5432
   vxmesh explain web 192.0.2.53:53/udp
+  vxmesh explain web db/icmp
+  vxmesh explain 198.51.100.7 web:80
   vxmesh explain web example.com:443 --format json
   vxmesh explain --from-outside :8080")]
 pub(in crate::cli) struct ExplainArgs {
-    /// A container on any host (name, id or unique id prefix); for a service or an alias, one container is chosen
+    /// A container on any host (name, id or unique id prefix); for a service or an alias, one container is chosen. Or
+    /// the address of a client outside
     #[arg(value_name = "ENDPOINT", required_unless_present = "from_outside")]
     from: Option<String>,
-    /// The destination: a name or address with a port, or a URL
+    /// The destination: a name or address with a port or /icmp, or a URL. For a client outside, a container or service
+    /// with its own port
     #[arg(value_name = "HOST[:PORT[/udp]]", required_unless_present = "from_outside")]
     to: Option<Destination>,
     /// Test a published port from another host; without HOST, every host is tested

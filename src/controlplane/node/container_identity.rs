@@ -79,7 +79,7 @@ impl NodeState {
     }
 
     /// Whether two endpoints, of any hosts, are known to be in one container.
-    pub(super) fn is_same_container(&self, a: &EndpointRecord, b: &EndpointRecord) -> bool {
+    pub fn is_same_container(&self, a: &EndpointRecord, b: &EndpointRecord) -> bool {
         a.holder == b.holder && self.container_of(a).is(self.container_of(b))
     }
 

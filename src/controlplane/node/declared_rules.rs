@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use vxmesh_datapath::core::policy::{Action, Direction, Rule, RuleSpec};
+use vxmesh_datapath::core::policy::{Action, Direction, Rule, RuleSpec, Subject};
 
 use super::NodeState;
 use super::given_settings::hash;
-use crate::tables::NetworkRecord;
+use crate::tables::{Id, NetworkRecord};
 
 /// The labels and options that have rules, without their prefix.
 pub const RULE_KEYS: [(&str, Action, Direction); 4] = [
@@ -31,6 +31,26 @@ impl NodeState {
         let mut spellings = BTreeSet::new();
         spellings.extend(self.resolve_rules(&specs).unwrap_or_default().iter().map(rule_spelling));
         spellings
+    }
+
+    /// The key of the label or annotation to edit, so that a local endpoint loses the `deny` rule `rule`, or gains the
+    /// `allow` rule. `None` if that `deny`, or the whole allowlist, has come from elsewhere.
+    pub fn label_of_rule(&self, endpoint: &Id, rule: &Rule) -> Option<String> {
+        let attachment = self.attachments.get(endpoint)?;
+        let given = attachment.given.as_ref()?;
+        let is_of_its_kind = |action, direction| (action, direction) == (rule.action, rule.direction);
+
+        let is_declared = match rule.action {
+            Action::Deny => given.has_single_rule(rule),
+            Action::Allow => {
+                let mut own = self.tables.rules_of(&Subject::Endpoint(*endpoint)).iter();
+                own.any(|own| is_of_its_kind(own.action, own.direction) && given.has_single_rule(own))
+            }
+        };
+        let (key, ..) = RULE_KEYS.into_iter().find(|(_, action, direction)| is_of_its_kind(*action, *direction))?;
+        // Only CNI's attachments have an origin, and a pod's annotations have a slash.
+        let prefix = if attachment.origin.is_some() { "vxmesh/" } else { "vxmesh." };
+        is_declared.then(|| format!("{prefix}{key}"))
     }
 }
 

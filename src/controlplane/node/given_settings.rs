@@ -8,7 +8,10 @@ use std::collections::BTreeSet;
 use blake2::{Blake2s256, Digest};
 use serde::{Deserialize, Serialize};
 
-use vxmesh_datapath::core::policy::RuleSpec;
+use vxmesh_datapath::core::policy::{Action, Direction, Rule, RuleSpec};
+
+/// How many rules of one label are recorded singly.
+const MAX_SINGLE_RULES: usize = 256;
 
 /// Hashes, because one label can list thousands of targets. They are stored, so the hashed texts are frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +23,23 @@ impl GivenSettings {
         hashes.extend(rules.iter().map(rule_hash));
         hashes.extend(service.map(service_hash));
         GivenSettings(hashes)
+    }
+
+    /// Also records the first rules that each label has resolved to, by which `explain` tells them from those that
+    /// commands have added.
+    pub fn with_single_rules(mut self, rules: &[Rule]) -> GivenSettings {
+        for action in [Action::Allow, Action::Deny] {
+            for direction in [Direction::Egress, Direction::Ingress] {
+                let of_label = rules.iter().filter(|rule| (rule.action, rule.direction) == (action, direction));
+                self.0.extend(of_label.take(MAX_SINGLE_RULES).map(single_rule_hash));
+            }
+        }
+        self
+    }
+
+    /// See [`GivenSettings::with_single_rules`].
+    pub fn has_single_rule(&self, rule: &Rule) -> bool {
+        self.0.contains(&single_rule_hash(rule))
     }
 
     pub fn has_rule(&self, rule: &RuleSpec) -> bool {
@@ -35,6 +55,10 @@ fn rule_hash(rule: &RuleSpec) -> u64 {
     hash(&format!("{} {} {}", rule.action, rule.direction, rule.target))
 }
 
+fn single_rule_hash(rule: &Rule) -> u64 {
+    hash(&format!("rule {}", rule.enforced()))
+}
+
 fn service_hash(name: &str) -> u64 {
     hash(&format!("service {name}"))
 }
@@ -48,7 +72,6 @@ pub(super) fn hash(text: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use vxmesh_datapath::core::policy::{Action, Direction};
 
     #[test]
     fn the_stored_hashes_stay() {

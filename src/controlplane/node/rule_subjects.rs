@@ -60,6 +60,11 @@ impl NodeState {
         siblings.map(|sibling| Subject::Endpoint(sibling.id)).collect()
     }
 
+    /// As [`NodeState::sibling_subjects`], for the endpoints that are in the tables.
+    pub fn sibling_endpoints(&self, own: &EndpointRecord) -> impl Iterator<Item = &EndpointRecord> {
+        self.tables.endpoints().filter(move |other| other.id != own.id && self.counts_as_one_container(own, other))
+    }
+
     /// The endpoints of the one container that `name` stands for. Fails if it stands for several containers.
     /// Containers on hosts that do not answer count too: their rules wait for them.
     fn container_subjects(&self, now: Now, name: &str) -> Result<Option<Vec<Subject>>, Refusal> {

@@ -29,6 +29,7 @@
 //! | `change`, `absent`, `isolation`, `known_names`, `mtu`, `rotation`, `peer_states` | mutations |
 //! | `vips`, `published`, `policy_plan`, `projection` | virtual IPs, listening ports, the plan and the DNS zones |
 //! | `policy`, `peer_names` | rules and labels, and the names in rules |
+//! | `policy_draft` | the rules after changes that are only tried |
 //! | `check` | validation of users' requests |
 //!
 //! [`plan`]: vxmesh_datapath::core::plan
@@ -54,6 +55,7 @@ mod network_option;
 mod peer_names;
 mod peer_states;
 mod policy;
+mod policy_draft;
 mod policy_plan;
 mod policy_state;
 mod port;
@@ -88,6 +90,7 @@ pub use network::{
 pub(crate) use network::{FIRST_VNI, MAX_NETWORK_SUBNETS};
 pub use network_option::{NetworkOption, check_options, parse_switch};
 pub(crate) use peer_names::PeerNames;
+pub use policy_draft::PolicyDraft;
 pub use port::{AUTO_PORT_RANGE, Bind, MAX_PUBLISHED_PORTS, PORTS_PER_ENTRY, PortRange, PublishMode, Published};
 pub use published::{InterfaceAddress, ListenSocket, LocalPorts, PortClosedReason, PublishedPortState};
 pub use refusal::{Refusal, listed, shell_word};

@@ -245,12 +245,7 @@ impl Tables {
     }
 
     /// As [`Tables::judge`], for an endpoint with the rules `policy`.
-    pub(crate) fn judge_by(
-        &self,
-        policy: &EndpointPolicy,
-        endpoint: &EndpointRecord,
-        attempt: &Attempt<'_>,
-    ) -> PolicyVerdict {
+    pub fn judge_by(&self, policy: &EndpointPolicy, endpoint: &EndpointRecord, attempt: &Attempt<'_>) -> PolicyVerdict {
         let Some(network) = self.network_of(endpoint) else { return PolicyVerdict::Allow(None) };
 
         let around = RecordedNeighborhood { tables: self, network, endpoint };
@@ -270,7 +265,19 @@ impl Tables {
     /// Any other client of a family that the endpoint lacks is judged by its own address, because the port is open to
     /// it only if the rules admit that too: see [`Tables::port_closed_to_family`].
     pub fn judge_outside_client(&self, endpoint: &EndpointRecord, attempt: &Attempt<'_>) -> PolicyVerdict {
-        let Some(policy) = self.compile_policy(endpoint) else { return PolicyVerdict::Allow(None) };
+        match self.compile_policy(endpoint) {
+            Some(policy) => self.judge_outside_client_by(&policy, endpoint, attempt),
+            None => PolicyVerdict::Allow(None),
+        }
+    }
+
+    /// As [`Tables::judge_outside_client`], for an endpoint with the rules `policy`.
+    pub fn judge_outside_client_by(
+        &self,
+        policy: &EndpointPolicy,
+        endpoint: &EndpointRecord,
+        attempt: &Attempt<'_>,
+    ) -> PolicyVerdict {
         let Some(network) = self.network_of(endpoint) else { return PolicyVerdict::Allow(None) };
 
         let client = attempt.peer;

@@ -59,11 +59,16 @@ impl PolicyState {
         &self,
         endpoint: &EndpointRecord,
     ) -> impl Iterator<Item = (&Subject, &Arc<RuleSet>)> + use<'_> {
+        self.subjects_of(endpoint).filter_map(|subject| self.sets.get_key_value(&subject))
+    }
+
+    /// The subjects whose rules an endpoint would obey. Its labels count only while some label has rules.
+    pub(super) fn subjects_of(&self, endpoint: &EndpointRecord) -> impl Iterator<Item = Subject> + use<'_> {
         let service = endpoint.service.as_ref().map(|membership| Subject::Service(membership.service));
         let labels = self.labels.get(&endpoint.id).filter(|_| self.has_label_rules()).into_iter().flatten();
         let labels = labels.map(|(key, value)| Subject::Label(key.clone(), value.clone()));
         let subjects = [Subject::Endpoint(endpoint.id)].into_iter().chain(service).chain(labels);
-        subjects.chain([Subject::Network(endpoint.network)]).filter_map(|subject| self.sets.get_key_value(&subject))
+        subjects.chain([Subject::Network(endpoint.network)])
     }
 
     pub(super) fn has_label_rules(&self) -> bool {

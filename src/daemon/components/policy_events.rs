@@ -7,6 +7,7 @@ use vxmesh_datapath::core::connections::{Denial, DenialCause, DeniedAttempt};
 use vxmesh_datapath::core::policy::Direction;
 use vxmesh_datapath::wire::frame::protocol;
 
+use crate::daemon::shared::policy_view::WRONG_SERVER_NAME;
 use crate::daemon::shared::state::DaemonShared;
 
 /// Why a connection is refused, for people: the rule, or a clause.
@@ -15,9 +16,7 @@ pub(super) fn rule_text(tables: &Tables, denial: Denial) -> String {
         DenialCause::Rule(cause) => {
             denial.rule().and_then(|id| tables.describe_rule(id)).unwrap_or_else(|| cause.to_string())
         }
-        DenialCause::ServerName => {
-            "the TLS server name or HTTP host is not one of the allowed names for this address".into()
-        }
+        DenialCause::ServerName => WRONG_SERVER_NAME.into(),
         DenialCause::AnswerExpired => {
             "the DNS answer that contained this address expired hours ago; resolve the name again".into()
         }

@@ -17,7 +17,7 @@ use crate::host::error::Error;
 pub(super) struct NamedEndpoint<'a> {
     pub(super) endpoint: &'a EndpointRecord,
     /// Set if the name is a service's.
-    service: Option<&'a ServiceRecord>,
+    pub(super) service: Option<&'a ServiceRecord>,
     /// Set if the name is an alias.
     alias: Option<String>,
 }

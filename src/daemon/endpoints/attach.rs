@@ -187,7 +187,9 @@ impl Control {
 
             // For an engine's container, remember which rules and service its labels have given it.
             if request.container.is_some() {
-                attachment.given = Some(GivenSettings::new(&whole.rules, request.service.as_deref()));
+                let rules = self.lock().node.resolve_rules(&whole.rules)?;
+                let given = GivenSettings::new(&whole.rules, request.service.as_deref());
+                attachment.given = Some(given.with_single_rules(&rules));
             }
 
             match self.reserve_or_recover(request, namespace, &attachment) {

@@ -13,6 +13,10 @@ use vxmesh_datapath::wire::frame::protocol::{ICMP, TCP};
 use crate::api;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 
+/// Why a connection to TCP port 80 or 443 is reset, although a rule for a domain has opened its address.
+pub(in crate::daemon) const WRONG_SERVER_NAME: &str =
+    "the TLS server name or HTTP host is not one of the allowed names for this address";
+
 pub(in crate::daemon) fn rule(subject: &str, id: RuleId, rule: &Rule) -> api::PolicyRule {
     let Rule { action, direction, dry_run, .. } = *rule;
     let id = id.to_string();
@@ -31,6 +35,11 @@ pub(in crate::daemon) fn rule_by_id(tables: &Tables, id: RuleId) -> Option<api::
     tables.find_rule(id).map(|(subject, found)| rule(&tables.subject_name(subject), id, found))
 }
 
+/// Whether a rule for the name `wanted` matches a container or a service with this name and these aliases.
+pub(in crate::daemon) fn has_name(name: &str, aliases: &[String], wanted: &str) -> bool {
+    name.eq_ignore_ascii_case(wanted) || aliases.iter().any(|alias| alias.eq_ignore_ascii_case(wanted))
+}
+
 /// Says of a published port that rules have closed it to a family that its containers lack, and why.
 pub(in crate::daemon) fn closed_to(family: IpFamily) -> String {
     format!("closed to {family} clients, because ingress rules cannot see their addresses")
@@ -44,13 +53,20 @@ pub(in crate::daemon) fn guarded_destination(to: SocketAddr) -> String {
     )
 }
 
-/// Explains an attempt that no rule allows although one has its name: such a rule does not cover the address to which
-/// the name resolves. Ends with a target that does. `None` if the attempt is refused for another reason.
+/// An address that the rule for its name does not cover.
+pub(in crate::daemon) struct UncoveredAddress {
+    pub(in crate::daemon) cause: String,
+    /// A target that covers it.
+    pub(in crate::daemon) target: Target,
+}
+
+/// Explains an attempt that no rule allows although one has its name. `None` if the attempt is refused for another
+/// reason.
 pub(in crate::daemon) fn uncovered_address(
     tables: &Tables,
     interface: &EndpointRecord,
     attempt: &Attempt<'_>,
-) -> Option<String> {
+) -> Option<UncoveredAddress> {
     let name = attempt.names.first()?;
     let ip = attempt.peer;
     let place = tables.place_of(interface, ip)?;
@@ -58,9 +74,9 @@ pub(in crate::daemon) fn uncovered_address(
     // `NAME@ADDRESS` does not cover a host either, so this is also for those who have tried that.
     if matches!(place, PeerPlace::OwnHost | PeerPlace::Host) {
         let may_resolve = tables.compile_policy(interface)?.judge_query(name).passes();
-        let target = target_on_host(tables, place, attempt);
-        return may_resolve.then(|| {
-            format!("{name} resolves to {ip}, but name-based rules do not cover the cluster's hosts: allow {target}")
+        return may_resolve.then(|| UncoveredAddress {
+            cause: format!("{name} resolves to {ip}, but name-based rules do not cover the cluster's hosts"),
+            target: target_on_host(tables, place, attempt),
         });
     }
 
@@ -68,19 +84,27 @@ pub(in crate::daemon) fn uncovered_address(
     if place != PeerPlace::Outside || !matches!(if_public, PolicyVerdict::AllowByName(_)) {
         return None;
     }
-    let target = Peer::DomainIn(Box::new(Peer::Domain(name.to_string())), ip.into());
-    Some(format!("{name} resolves to {ip}, but name-based rules do not cover private addresses: allow {target}"))
+    let peer = Peer::DomainIn(Box::new(Peer::Domain(name.to_string())), ip.into());
+    Some(UncoveredAddress {
+        cause: format!("{name} resolves to {ip}, but name-based rules do not cover private addresses"),
+        target: Target { peer, ports: Ports::ALL },
+    })
 }
 
 /// The narrowest target that lets an attempt reach a host of the cluster.
 fn target_on_host(tables: &Tables, place: PeerPlace, attempt: &Attempt<'_>) -> Target {
-    let Attempt { peer, protocol, port, .. } = *attempt;
-    let range = (protocol != ICMP).then_some((port, port));
-    let ports = Ports { protocol: Some(protocol).filter(|protocol| *protocol != TCP), range };
+    let ports = ports_of(attempt);
 
     // A program on the container's own host is blocked, unless the rule says `host`.
-    let is_own_program = place == PeerPlace::OwnHost && range.is_some() && tables.behind_published(attempt).is_none();
-    Target { peer: if is_own_program { Peer::Host } else { Peer::Prefix(peer.into()) }, ports }
+    let is_own_program =
+        place == PeerPlace::OwnHost && ports.range.is_some() && tables.behind_published(attempt).is_none();
+    Target { peer: if is_own_program { Peer::Host } else { Peer::Prefix(attempt.peer.into()) }, ports }
+}
+
+/// The ports of a rule for one attempt. People write TCP's without the protocol.
+pub(in crate::daemon) fn ports_of(&Attempt { protocol, port, .. }: &Attempt<'_>) -> Ports {
+    let range = (protocol != ICMP).then_some((port, port));
+    Ports { protocol: Some(protocol).filter(|protocol| *protocol != TCP), range }
 }
 
 /// Each host logs each change, with the host that has signed it. A compromised member would not log its own.

@@ -240,7 +240,7 @@ fn the_rule_of_a_refusal_is_named_at_the_sender_and_at_the_receiver() {
     for target in ["example.com:443", "https://example.com/a"] {
         let cause = "web -> example.com is refused: no egress rule of web allows the name";
         let problem = refused(&format!("web {target}"), "host-a", cause);
-        assert!(problem.contains(" example.com:443/tcp`"), "{problem}");
+        assert!(problem.contains(" example.com:443`"), "{problem}");
     }
     lab.passes("web db:5432", "source name route path policy listener connect");
     lab.hosts[1].ok("policy allow --ingress db other:5432");

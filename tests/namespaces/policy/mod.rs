@@ -1,5 +1,6 @@
 //! Policy: each way around a rule that a client could try.
 
+mod advice;
 mod basics;
 mod between;
 mod lab;

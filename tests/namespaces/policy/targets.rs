@@ -196,9 +196,8 @@ fn the_advice_for_a_name_that_leads_to_a_host_of_the_cluster_works() {
         sites.resolve("login.test", ip);
         let advice = format!("name-based rules do not cover the cluster's hosts: allow {target}");
         expect_said(&sites, &format!("policy check box login.test:{port}"), &advice);
-        // At a program of the host, `explain` stops before it comes to the rules.
-        let explained = if port == 8000 { "allow host:8000" } else { &advice };
-        expect_said(&sites, &format!("explain box login.test:{port}"), explained);
+        let word = if target.contains('[') { format!("'{target}'") } else { target.clone() };
+        expect_said(&sites, &format!("explain box login.test:{port}"), &format!("`vxmesh policy allow box {word}`"));
 
         sites.host.ok(&format!("policy allow box {target}"));
         wait_until(&format!("{target} is allowed"), || sites.connect(ip, port).is_ok());

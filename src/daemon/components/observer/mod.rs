@@ -46,7 +46,7 @@ use tokio::time::{Instant, sleep_until};
 use vxmesh_controlplane::dns::DnsSummary;
 use vxmesh_controlplane::tables::listed;
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::connections::{ConnectionReport, ConnectionStage, Denial, DenialCause};
+use vxmesh_datapath::core::connections::{ConnectionReport, ConnectionSnapshot, ConnectionStage, Denial, DenialCause};
 use vxmesh_datapath::core::plan::Plan;
 use vxmesh_datapath::core::policy::Direction;
 
@@ -405,6 +405,35 @@ impl TrafficObserver {
         calls.is_complete &= calls.calls.len() <= MAX_NODE_CALLS;
         calls.calls.truncate(MAX_NODE_CALLS);
         Ok(calls)
+    }
+
+    /// The connections of these local endpoints that were refused for their TLS server name or HTTP host, no longer
+    /// than `max_age` ago. Waits for the workers.
+    pub(in crate::daemon) fn refused_for_server_name(
+        &self,
+        endpoints: &[String],
+        max_age: Duration,
+    ) -> Vec<ConnectionSnapshot> {
+        self.catch_up();
+        let oldest = self.shared.dataplane.now().saturating_sub(max_age);
+        let mut refused = Vec::new();
+        let mut see = |flow: &NamedFlow| {
+            let denial = flow.connection.denial.filter(|denial| !denial.dry_run);
+            if denial.is_some_and(|denial| denial.cause == DenialCause::ServerName)
+                && flow.connection.last >= oldest
+                && flow.own().party.id.as_ref().is_some_and(|id| endpoints.contains(id))
+            {
+                refused.push(flow.connection.clone());
+            }
+        };
+
+        // A connection moves from its shard through a report into the history. Reading in that order misses none.
+        self.each_present(&mut |flow, _| see(&flow));
+        self.take_reports();
+        for flow in locked(&self.history).flows(None) {
+            see(flow);
+        }
+        refused
     }
 
     /// Reads the names of the whole cluster.

@@ -4,14 +4,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
 use vxmesh_controlplane::tables::{EndpointRecord, NetworkRecord};
+use vxmesh_datapath::core::policy::Direction;
 use vxmesh_datapath::core::probe::{MAX_PROBE_TARGETS, MAX_PROBES};
 
+use super::backends;
 use super::multicast::GroupRoute;
 use super::route::{NextHop, RouteLookup, ServiceOnNetwork, TraceTarget};
+use super::rule_fix::attempt;
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepKind, StepLog};
 use super::survey::{CallPath, PlannedCall, SurveyPlan};
-use super::{backends, policy};
 use crate::api::probe::InterfaceState;
 use crate::daemon::Control;
 use crate::daemon::shared::state::DaemonState;
@@ -51,7 +53,7 @@ impl AttemptPlanner<'_> {
         let first_call = self.plan.calls.len();
         let mut steps = StepLog::new(&self.control.options.name);
 
-        let path = self.call_path(&exit);
+        let path = CallPath::of(&exit, self.interfaces);
         let mut has_route = exit != RouteExit::NoRoute;
         let group = GroupRoute::to(to.ip(), self.source, &self.control.plan.load());
         let hop = match (service, group) {
@@ -89,16 +91,6 @@ impl AttemptPlanner<'_> {
         first..self.plan.targets.len()
     }
 
-    fn call_path(&self, exit: &RouteExit) -> CallPath {
-        match exit {
-            RouteExit::Loopback => CallPath::Loopback,
-            RouteExit::Interface(name) if !self.interfaces.iter().any(|ours| ours.name.as_ref() == Some(name)) => {
-                CallPath::Foreign(name.clone())
-            }
-            _ => CallPath::Tap,
-        }
-    }
-
     /// One call to a virtual IP reaches one backend, and affinity or Maglev may keep it so. The others are called
     /// directly if they can be. Otherwise the call is repeated, which reaches all by round robin.
     fn add_calls(&mut self, first: PlannedCall, is_vip: bool) {
@@ -118,7 +110,8 @@ impl AttemptPlanner<'_> {
     /// virtual IP, and not the backend's own address.
     fn direct_call(&self, index: usize) -> Option<PlannedCall> {
         let target = &self.plan.targets[index];
-        let verdict = policy::at_sender(&self.state.node.tables, self.source, (target.at, self.plan.protocol), None);
+        let attempt = attempt(Direction::Egress, target.at, self.plan.protocol.number());
+        let verdict = self.state.node.tables.judge(self.source.sending_interface(target.at.ip()), &attempt);
         if verdict.refusal().is_some() {
             return None;
         }

@@ -58,6 +58,10 @@ impl Control {
                 json(states)
             }
             ProbeQuery::Port { port, protocol } => json(self.edge.port_state(port, protocol)?),
+            ProbeQuery::LabelOfRule { endpoint, rule } => {
+                let rule = rule.parse().map_err(Error::invalid)?;
+                json(self.lock().node.label_of_rule(&endpoint, &rule))
+            }
             ProbeQuery::CallBack { .. } => Err(Error::invalid("a host cannot send a test connection to itself")),
         }
     }

@@ -17,9 +17,9 @@ use vxmesh_datapath::wire::protocol::Protocol;
 use super::calls::CallJudge;
 use super::policy::PolicyJudge;
 use super::publishers::{self, PortBackends};
-use super::servers;
 use super::steps::{StepKind, StepLog};
 use super::survey::{CallPath, ObservedCall, PlannedCall, Survey, SurveyPlan};
+use super::{remedy, servers};
 use crate::api::probe::{HostPort, ProbeQuery};
 use crate::api::{self, Explanation, StepResult};
 use crate::daemon::Control;
@@ -121,6 +121,7 @@ impl Control {
             table_steps.overrule(StepResult::Impaired, ", as seen from this host");
         }
         steps.append(table_steps);
+        remedy::add(self, &mut steps).await;
         Ok(steps.into_explanation_of_hosts())
     }
 
@@ -140,7 +141,9 @@ impl Control {
         };
 
         let entry = EntryHost { node: Some(peer), name: self.lock().node.machine.name_of(&peer), addresses };
-        IngressTrace { control: self, port, protocol }.call(&backends, &[entry]).await.into_explanation_of_hosts()
+        let mut steps = IngressTrace { control: self, port, protocol }.call(&backends, &[entry]).await;
+        remedy::add(self, &mut steps).await;
+        steps.into_explanation_of_hosts()
     }
 }
 
@@ -461,8 +464,9 @@ impl IngressTrace<'_> {
 
         for calls in survey.calls.chunk_by(|a, b| a.plan.to == b.plan.to && a.plan.path == b.plan.path) {
             let refused = {
-                let tables = &self.control.lock().node.tables;
-                PolicyJudge { tables, survey, source: None, name: None }.judge(steps, calls)
+                let node = &self.control.lock().node;
+                let rules = PolicyJudge { node, now: self.control.now(), source: None, name: None };
+                rules.judge_calls(steps, survey, calls)
             };
 
             let (answered, unanswered): (Vec<_>, Vec<_>) = calls.iter().partition(|call| survey.is_answered(call));
@@ -569,8 +573,10 @@ fn absorb(steps: &mut StepLog, mut explanation: Explanation, is_alone: bool) {
     for (index, row) in explanation.steps.into_iter().enumerate() {
         let is_flawed = matches!(row.result, StepResult::Failed | StepResult::Impaired);
         if is_alone || is_flawed || StepKind::Connect.has_row(&row) {
-            let problem = if row_of_problem == Some(index) { explanation.problem.take() } else { None };
-            steps.add_row(row, problem);
+            match row_of_problem == Some(index) {
+                true => steps.add_row(row, explanation.problem.take(), explanation.command.take()),
+                false => steps.add_row(row, None, None),
+            }
         }
     }
 }

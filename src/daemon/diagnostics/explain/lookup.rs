@@ -24,6 +24,9 @@ const CONTAINER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// What the name of a destination stands for.
 pub(super) enum Resolution {
+    /// An answer of vxmesh's resolver, which is the only kind that rules for domains count.
+    Answer(Vec<IpAddr>),
+    /// As the user has written them, or from /etc/hosts or another resolver.
     Addresses(Vec<IpAddr>),
     /// The name has no address at present, but the tables know it.
     Unresolved(UnresolvedTarget),
@@ -68,13 +71,16 @@ pub(super) async fn resolve(
         }
         Ok(ContainerLookup::Dns(_, lookup)) if !lookup.addresses.is_empty() => {
             report_answer(steps, container, name, &lookup);
-            return Ok(Resolution::Addresses(lookup.addresses));
+            return Ok(match asks_vxmesh_first(source, lookup.server.as_slice()) {
+                true => Resolution::Answer(lookup.addresses),
+                false => Resolution::Addresses(lookup.addresses),
+            });
         }
         // Without the container's resolv.conf, vxmesh's resolver was asked. The container may use another.
         Ok(ContainerLookup::Assumed(lookup)) if !lookup.addresses.is_empty() => {
             let caveat = format!("according to {RESOLVER_IP}, but no resolv.conf was found in {container}");
             steps.untried(StepKind::Name, format!("{} {caveat}", name_is(name, &lookup.addresses)));
-            return Ok(Resolution::Addresses(lookup.addresses));
+            return Ok(Resolution::Answer(lookup.addresses));
         }
 
         Ok(ContainerLookup::Dns(config, lookup)) => {
@@ -148,7 +154,7 @@ fn report_container_fault(
         LookupFailure::CouldNotRun(why) => {
             let caveat = format!("according to vxmesh's resolver, but {container} cannot be inspected: {why}");
             steps.untried(StepKind::Name, format!("{} {caveat}", name_is(name, &addresses)));
-            Ok(Resolution::Addresses(addresses))
+            Ok(Resolution::Answer(addresses))
         }
         LookupFailure::FoundNothing(failed) => {
             let problem = container_resolver_problem(control, source, &failed.servers, &failed.lookup);

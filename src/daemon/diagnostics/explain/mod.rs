@@ -4,11 +4,13 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `trace`, `ingress` | lead an explanation: from a container, and from outside |
+//! | `trace`, `ingress`, `outside_client` | lead an explanation: for a container, a published port, a client outside |
 //! | `source`, `lookup`, `name` | the container; its lookup of the name; why a name has no address |
 //! | `attempt`, `route`, `multicast`, `backends`, `publishers` | what to call, and which containers may get it |
 //! | `survey`, `hosts`, `paths` | make the calls; each host's part; ping the hosts |
 //! | `servers`, `interface`, `listener`, `policy`, `calls` | judge the observations, without I/O |
+//! | `server_names` | refusals for a TLS server name or an HTTP host |
+//! | `rule_fix`, `rule_peers`, `remedy` | the changes of rules that end a refusal; their targets; their command |
 //! | `owners` | the dead host that still holds a name or a port |
 //! | `rivals` | who gets a name or a port while its container is stopped |
 //! | `steps` | collects the results |
@@ -23,18 +25,24 @@ mod listener;
 mod lookup;
 mod multicast;
 mod name;
+mod outside_client;
 mod owners;
 mod paths;
 mod policy;
 mod publishers;
+mod remedy;
 mod rivals;
 mod route;
+mod rule_fix;
+mod rule_peers;
+mod server_names;
 mod servers;
 mod source;
 mod steps;
 mod survey;
 mod trace;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use vxmesh_controlplane::cluster::entry::NodeId;
@@ -68,9 +76,14 @@ impl Control {
     /// Answers `explain`: traces, step by step, the path from the container or service `request.from` to `request.to`.
     pub(in crate::daemon) async fn explain(self: &Arc<Self>, request: api::Explain) -> Result<Explanation, Error> {
         // Reject a malformed destination before another node is asked.
-        request.to.parse::<Destination>().map_err(Error::invalid)?;
+        let to = request.to.parse::<Destination>().map_err(Error::invalid)?;
 
         let chosen = self.choose_endpoint(&request.from).ok();
+        if chosen.is_none()
+            && let Ok(client) = request.from.parse::<IpAddr>()
+        {
+            return outside_client::explain(self, client.to_canonical(), &to).await;
+        }
         let Some((choice, from)) = chosen.and_then(|chosen| Some((chosen.choice()?, chosen.id))) else {
             return self.explain_from_container(request).await;
         };
@@ -138,9 +151,11 @@ impl Control {
             Error::conflict(format!("endpoint {} is not on host {}: try again", request.from, self.options.name))
         })?;
 
-        let mut trace = PathTrace { control: self, source, to, steps: StepLog::new(&self.options.name) };
+        let steps = StepLog::new(&self.options.name);
+        let mut trace = PathTrace { control: self, source, to, steps, is_resolved_by_vxmesh: false };
         // A failure is already among the steps.
         let _ = trace.run().await;
+        remedy::add(self, &mut trace.steps).await;
         Ok(trace.steps.up_to_failure())
     }
 

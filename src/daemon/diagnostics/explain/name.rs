@@ -3,11 +3,13 @@
 use std::net::IpAddr;
 
 use vxmesh_controlplane::node::NodeState;
-use vxmesh_controlplane::tables::{EndpointRecord, Id, NetworkRecord, Protocol, ServiceRecord, Tables};
+use vxmesh_controlplane::tables::{EndpointRecord, Id, NetworkRecord, ServiceRecord, Tables};
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::policy::RefusalCause;
+use vxmesh_datapath::core::policy::{ANY_PUBLIC_ADDRESS, Attempt, Direction, HTTPS_PORT};
+use vxmesh_datapath::wire::frame::protocol::{ICMP, TCP};
 
 use super::owners::silent_host_of_service;
+use super::rule_fix::{Passage, PassageKind, RuleFix, cause_or_hint};
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepKind, StepLog};
 use crate::api::Destination;
@@ -90,7 +92,7 @@ pub(super) fn diagnose(
     // The source's rules forbid the lookup. They get the blame only for a domain: a name without a dot is more likely a
     // misspelt container.
     if why == DnsLookupError::Blocked && bare.contains('.') {
-        return Err(fail_for_policy(steps, tables, source, to));
+        return Err(fail_for_policy(steps, node, now, source, to));
     }
     Err(steps.fail(StepKind::Name, format!("{name} has no address"), unknown(source, name, why)))
 }
@@ -138,27 +140,39 @@ fn stands_for(bare: &str, name: &str, aliases: &[String], network: &NetworkRecor
 }
 
 /// Fails the `policy` step for a name that the container may not look up: a rule denies it, or none allows it.
-fn fail_for_policy(steps: &mut StepLog, tables: &Tables, source: &TraceSource, to: &Destination) -> StepFailed {
+fn fail_for_policy(
+    steps: &mut StepLog,
+    node: &NodeState,
+    now: Now,
+    source: &TraceSource,
+    to: &Destination,
+) -> StepFailed {
     let container = &source.name;
     let name = to.host.as_str();
-
+    let endpoint = source.sending_interface(ANY_PUBLIC_ADDRESS);
     let query = bare_name(name).to_ascii_lowercase();
-    for policy in source.interfaces.iter().filter_map(|(endpoint, _)| tables.compile_policy(endpoint)) {
-        if let Some(RefusalCause::Denied(id)) = policy.judge_query(&query).refusal() {
-            let rule = tables.describe_rule(id).unwrap_or_default();
-            let found = format!("{container} -> {name} is refused by rule {id} ({rule})");
-            return steps.fail(
-                StepKind::Policy,
-                &found,
-                format!("{found}; remove the rule with `vxmesh policy rm {id}`"),
-            );
-        }
-    }
 
-    let found = format!("{container} -> {name} is refused: no egress rule of {container} allows the name");
-    // Without a port, a name opens every site at its addresses.
-    let target = Destination { port: to.port.or(Some((443, Protocol::Tcp))), host: name.to_owned() };
-    steps.fail(StepKind::Policy, &found, format!("{found}; allow it with `vxmesh policy allow {container} {target}`"))
+    let denying_rule = node.tables.compile_policy(endpoint).and_then(|policy| policy.judge_query(&query).rule());
+    let why = match denying_rule {
+        Some(id) => format!(" by rule {id} ({})", node.tables.describe_rule(id).unwrap_or_default()),
+        None => format!(": no egress rule of {container} allows the name"),
+    };
+    let found = format!("{container} -> {name} is refused{why}");
+
+    let (protocol, port) = match to.port {
+        Some((port, protocol)) => (protocol.number(), port),
+        None if to.is_icmp => (ICMP, 0),
+        // Without a port, a name opens every site at its addresses.
+        None => (TCP, HTTPS_PORT),
+    };
+    // The lookup could carry data out, so this host does not make it either.
+    let names = [query.into()];
+    let attempt =
+        Attempt { direction: Direction::Egress, peer: ANY_PUBLIC_ADDRESS, mac: None, protocol, port, names: &names };
+    let fix = RuleFix::find(node, now, &[Passage::new(endpoint, attempt, PassageKind::UnresolvedName)]);
+
+    let here = steps.here.clone();
+    steps.refuse(StepKind::Policy, &here, found.clone(), cause_or_hint(found, fix.as_ref(), container), fix)
 }
 
 /// The problem of a destination on a network that the container is not on.

@@ -8,11 +8,13 @@ use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Id, NetworkRecord};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::plan::{Egress, EgressDenyList, Plan};
+use vxmesh_datapath::core::policy::Direction;
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::name::other_network;
 use super::owners::{silent_host_of, silent_host_of_port, silent_host_of_service};
 use super::rivals;
+use super::rule_fix::{Passage, PassageKind, RuleFix, attempt};
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepKind, StepLog};
 use crate::daemon::shared::docker_bridge::{REGAIN_BRIDGE, cause_of_lost_bridge};
@@ -153,9 +155,7 @@ impl RouteLookup<'_> {
         }
 
         if !is_allowed {
-            let lost_bridge = self.lost_bridge_problem(to).filter(|_| egress.rules.is_host_service(to));
-            let problem = lost_bridge.unwrap_or_else(|| closed_address_problem(&steps.here, &egress.rules, to));
-            return Err(steps.fail(StepKind::Route, format!("{ip} is blocked for containers"), problem));
+            return Err(self.fail_for_blocked_address(steps, &egress.rules, to, protocol));
         }
         let mut addresses = self.source.addresses().filter(|from| from.is_ipv6() == ip.is_ipv6());
         if let Some(rule) = addresses.find_map(|from| egress.rules.refusing_docker_rule(from, to, protocol.number())) {
@@ -164,6 +164,30 @@ impl RouteLookup<'_> {
         }
         steps.ok(StepKind::Route, format!("{ip} is an external address that containers may reach"));
         Ok(NextHop::Elsewhere)
+    }
+
+    /// Fails the `route` step for a destination that this host keeps closed to containers.
+    fn fail_for_blocked_address(
+        &self,
+        steps: &mut StepLog,
+        rules: &EgressDenyList,
+        to: SocketAddr,
+        protocol: Protocol,
+    ) -> StepFailed {
+        let found = format!("{} is blocked for containers", to.ip());
+        let is_host_service = rules.is_host_service(to);
+        if is_host_service && let Some(problem) = self.lost_bridge_problem(to) {
+            return steps.fail(StepKind::Route, found, problem);
+        }
+
+        let mut fix = None;
+        if is_host_service && to.port() > 0 {
+            let endpoint = self.source.sending_interface(to.ip());
+            let attempt = attempt(Direction::Egress, to, protocol.number());
+            fix = RuleFix::find(self.node, self.now, &[Passage::new(endpoint, attempt, PassageKind::HostPort)]);
+        }
+        let here = steps.here.clone();
+        steps.refuse(StepKind::Route, &here, found, closed_address_problem(&here, rules, to), fix)
     }
 
     /// The problem of a container that would reach its host at `to` through Docker's bridge, but for a neighbour.

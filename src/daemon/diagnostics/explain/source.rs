@@ -39,6 +39,13 @@ impl TraceSource {
         self.interfaces.iter().find(|(_, network)| network.pool_of(ip).is_some())
     }
 
+    /// The endpoint whose rules judge the packets to `to`.
+    pub(super) fn sending_interface(&self, to: IpAddr) -> &EndpointRecord {
+        let by_default = self.interfaces.iter().find(|(endpoint, _)| endpoint.default_route);
+        let (endpoint, _) = self.interface_in_subnet_of(to).or(by_default).unwrap_or(&self.interfaces[0]);
+        endpoint
+    }
+
     pub(super) fn has_family_of(&self, ip: IpAddr) -> bool {
         self.addresses().any(|address| address.is_ipv4() == ip.is_ipv4())
     }

@@ -3,6 +3,7 @@
 use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::tables::shell_word;
 
+use super::rule_fix::RuleFix;
 use crate::api::{Explanation, Step, StepResult};
 
 /// Further rows of one step with one result are only counted, as for a service with many backends.
@@ -77,6 +78,10 @@ struct Finding {
     row: Step,
     /// The cause and its remedy.
     problem: Option<String>,
+    /// The changes of rules that are the remedy, while `problem` has only the cause.
+    fix: Option<RuleFix>,
+    /// The command in `problem` that makes these changes.
+    command: Option<String>,
 }
 
 #[derive(Debug)]
@@ -108,12 +113,49 @@ impl StepLog {
         problem: Option<String>,
     ) {
         let row = Step { step: step.name().to_owned(), node_name: node.to_owned(), result, found };
-        self.add_row(row, problem);
+        self.add_row(row, problem, None);
     }
 
     /// Adds a finished row. One from a host with a later release may be of a step that [`StepKind`] lacks.
-    pub(super) fn add_row(&mut self, row: Step, problem: Option<String>) {
-        self.findings.push(Finding { row, problem });
+    pub(super) fn add_row(&mut self, row: Step, problem: Option<String>, command: Option<String>) {
+        self.findings.push(Finding { row, problem, fix: None, command });
+    }
+
+    /// Fails a step at `node` for a `cause` that `fix` removes. [`StepLog::add_remedy`] completes the problem.
+    pub(super) fn refuse(
+        &mut self,
+        step: StepKind,
+        node: &str,
+        found: String,
+        cause: String,
+        fix: Option<RuleFix>,
+    ) -> StepFailed {
+        let row = Step { step: step.name().to_owned(), node_name: node.to_owned(), result: StepResult::Failed, found };
+        self.findings.push(Finding { row, problem: Some(cause), fix, command: None });
+        StepFailed
+    }
+
+    /// The changes of rules that remove all refusals, as at each address of a name. `None` unless a refusal is the
+    /// problem that will be shown.
+    pub(super) fn needed_fix(&self) -> Option<RuleFix> {
+        let failures = self.findings.iter().filter(|it| it.row.result == StepResult::Failed && it.problem.is_some());
+        let mut fix = failures.clone().min_by_key(|finding| rank(&finding.row))?.fix.clone()?;
+        for other in failures.filter_map(|finding| finding.fix.as_ref()) {
+            fix.include(other);
+        }
+        Some(fix)
+    }
+
+    /// Ends the problem of each refusal with the `remedy` for [`StepLog::needed_fix`].
+    pub(super) fn add_remedy(&mut self, remedy: &str, command: Option<&str>) {
+        for finding in &mut self.findings {
+            if finding.fix.take().is_some()
+                && let Some(problem) = &mut finding.problem
+            {
+                *problem += &format!("; {remedy}");
+                finding.command = command.map(str::to_owned);
+            }
+        }
     }
 
     /// Adds what this node has found.
@@ -171,7 +213,7 @@ impl StepLog {
 
     /// Turns failures into `result`, without a problem, because of what was observed afterwards.
     pub(super) fn overrule(&mut self, result: StepResult, because: &str) {
-        for Finding { row, problem } in &mut self.findings {
+        for Finding { row, problem, .. } in &mut self.findings {
             if row.result == StepResult::Failed && problem.is_some() {
                 row.result = result;
                 row.found += because;
@@ -218,14 +260,15 @@ impl StepLog {
 
         // Show the problem of the first failed row that has one, or else that of any row.
         let failures = findings.iter().filter(|finding| finding.row.result == StepResult::Failed);
-        let mut problem = failures.chain(&findings).find_map(|finding| finding.problem.clone());
+        let shown = failures.chain(&findings).find(|finding| finding.problem.is_some());
+        let mut problem = shown.and_then(|finding| finding.problem.clone());
         if has_failures && let (Some(problem), Some(host)) = (&mut problem, &self.silent_owner) {
             let word = shell_word(host);
             *problem += &format!(
                 "; if host {host} is permanently lost, run `vxmesh node rm {word}` to release its names and ports"
             );
         }
-        Explanation { steps, problem }
+        Explanation { steps, problem, command: shown.and_then(|finding| finding.command.clone()) }
     }
 }
 

@@ -16,9 +16,10 @@ use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::route::TraceTarget;
 use super::source::TraceSource;
-use crate::api::probe::{ContainerState, InspectRequest, ProbeQuery, ProbeWatchRequest, TapSightings};
+use crate::api::probe::{ContainerState, InspectRequest, InterfaceState, ProbeQuery, ProbeWatchRequest, TapSightings};
 use crate::daemon::Control;
 use crate::daemon::shared::routes_out::RoutesOut;
+use crate::host::inspect::container::RouteExit;
 use crate::host::inspect::probe::{Probe, ProbeOutcome, late_outcome};
 use crate::host::thread_pools::blocking;
 
@@ -49,6 +50,17 @@ pub(super) enum CallPath {
 }
 
 impl CallPath {
+    /// The path of a container's packets that take `exit`. `interfaces` are its interfaces of vxmesh.
+    pub(super) fn of(exit: &RouteExit, interfaces: &[InterfaceState]) -> CallPath {
+        match exit {
+            RouteExit::Loopback => CallPath::Loopback,
+            RouteExit::Interface(name) if !interfaces.iter().any(|ours| ours.name.as_ref() == Some(name)) => {
+                CallPath::Foreign(name.clone())
+            }
+            _ => CallPath::Tap,
+        }
+    }
+
     /// The host at which a call from outside enters.
     pub(super) fn entry_host(&self) -> Option<&str> {
         match self {
@@ -87,6 +99,8 @@ pub(super) struct ObservedCall {
     pub(super) outcome: ProbeOutcome,
     /// `None` if the client's TAP was not watched.
     pub(super) at_client: Option<ProbeSighting>,
+    /// Whether the client's rules have reset it, because the server spoke before the call had named it.
+    pub(super) lacks_server_name: bool,
 }
 
 #[derive(Debug)]
@@ -190,7 +204,8 @@ impl Survey {
         let mut calls = Vec::new();
         for (index, (plan, probe)) in plan.calls.into_iter().zip(probes).enumerate() {
             let client = probe.as_ref().ok().map(|probe| probe.client);
-            calls.push(ObservedCall { index, plan, client, outcome: ProbeOutcome::Silent, at_client: None });
+            let outcome = ProbeOutcome::Silent;
+            calls.push(ObservedCall { index, plan, client, outcome, at_client: None, lacks_server_name: false });
         }
 
         let targets = plan.targets.into_iter().map(|target| ObservedTarget {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::listed;
 use vxmesh_datapath::core::probe::MAX_PROBE_TARGETS;
 use vxmesh_datapath::wire::protocol::Protocol;
@@ -12,13 +13,13 @@ use super::attempt::{AddressAttempt, AttemptPlanner};
 use super::calls::{self, CallJudge};
 use super::lookup::Resolution;
 use super::name::UnresolvedTarget;
-use super::policy::PolicyJudge;
+use super::policy::{DestinationName, PolicyJudge};
 use super::publishers::PortOfHost;
 use super::route::ServiceOnNetwork;
 use super::source::TraceSource;
 use super::steps::{Fault, StepFailed, StepKind, StepLog};
-use super::survey::{ObservedCall, Survey, SurveyPlan};
-use super::{interface, lookup, paths, publishers, rivals, servers};
+use super::survey::{CallPath, ObservedCall, Survey, SurveyPlan};
+use super::{interface, lookup, paths, publishers, rivals, server_names, servers};
 use crate::api::probe::InterfaceState;
 use crate::api::{Destination, StepResult};
 use crate::daemon::Control;
@@ -52,6 +53,8 @@ pub(super) struct PathTrace<'a> {
     pub(super) source: TraceSource,
     pub(super) to: Destination,
     pub(super) steps: StepLog,
+    /// Whether vxmesh's resolver has given the destination's addresses. It is known after the `name` step.
+    pub(super) is_resolved_by_vxmesh: bool,
 }
 
 impl PathTrace<'_> {
@@ -69,6 +72,8 @@ impl PathTrace<'_> {
         let source_state = self.look_inside(addresses.clone()).await;
         self.report_source(&source_state);
         self.report_rates().await;
+        self.is_resolved_by_vxmesh = matches!(resolution, Ok(Resolution::Answer(_)));
+        server_names::report_recent(self.control, &mut self.steps, &self.source, &self.to, &addresses).await;
         let resolution = resolution?;
         if self.name().is_some()
             && let Some(address) = addresses.first()
@@ -87,7 +92,7 @@ impl PathTrace<'_> {
 
         // A call needs a port, an address, and the namespace. Without them, the path is checked in the tables only.
         // The address is lacking for a name that the tables know but DNS does not, as when its host is down.
-        let has_address = matches!(resolution, Resolution::Addresses(_));
+        let has_address = !matches!(resolution, Resolution::Unresolved(_));
         let can_call = self.has_port() && has_address && inspection_error.is_none();
         let (attempts, plan) = self.plan_attempts(routes, &resolution, &interfaces, can_call);
         self.make_attempts(attempts, plan, &interfaces).await;
@@ -121,7 +126,9 @@ impl PathTrace<'_> {
             return Err(self.steps.fail(StepKind::Name, "no address in DNS", problem));
         }
 
-        if !self.has_port() {
+        if self.to.is_icmp {
+            self.steps.untried(StepKind::Connect, "no ping was sent: only the route and the rules were checked");
+        } else if !self.has_port() {
             self.steps.untried(StepKind::Listener, format!("specify a port, as in {}", self.with_port(80)));
         } else if let Some(why) = inspection_error {
             self.steps.untried(StepKind::Connect, format!("cannot connect from {}: {why}", self.source.name));
@@ -142,7 +149,7 @@ impl PathTrace<'_> {
     /// The destination's addresses in order, as many as one survey can take.
     fn addresses_to_try(&mut self, resolution: &Resolution) -> Vec<IpAddr> {
         let mut addresses = match resolution {
-            Resolution::Addresses(addresses) => addresses.clone(),
+            Resolution::Answer(addresses) | Resolution::Addresses(addresses) => addresses.clone(),
             Resolution::Unresolved(UnresolvedTarget::Away(ip)) => vec![*ip],
             Resolution::Unresolved(UnresolvedTarget::Service { .. }) => vec![NO_VIRTUAL_IP],
         };
@@ -211,8 +218,9 @@ impl PathTrace<'_> {
         interfaces: &[InterfaceState],
     ) {
         let targets = plan.targets.clone();
-        let (survey, paths) =
+        let (mut survey, paths) =
             tokio::join!(Survey::run(self.control, Some(&self.source), plan), paths::test(self.control, &targets));
+        server_names::mark_refused_calls(self.control, &self.source, &self.to, &mut survey.calls).await;
 
         let mut are_all_answered = !survey.calls.is_empty();
         for attempt in &mut attempts {
@@ -310,6 +318,9 @@ impl PathTrace<'_> {
         // Look for target containers with a fault, such as a closed port, and then for what has stopped each call.
         let faulty = servers::judge(&mut attempt.steps, survey, attempt.targets.clone());
         self.judge_calls(&mut attempt.steps, survey, calls, &faulty);
+        if self.to.is_icmp {
+            self.judge_ping(attempt, survey, interfaces);
+        }
 
         let are_all_answered = calls.iter().all(|call| survey.is_answered(call));
         if let Some(call) = answered_first {
@@ -321,10 +332,7 @@ impl PathTrace<'_> {
     /// Adds the `policy` rows for `calls`, and a `connect` row for each unanswered one whose failure has no row yet.
     /// `faulty` are the targets whose fault has been reported.
     fn judge_calls(&self, steps: &mut StepLog, survey: &Survey, calls: &[ObservedCall], faulty: &BTreeSet<usize>) {
-        let refused = {
-            let tables = &self.control.lock().node.tables;
-            PolicyJudge { tables, survey, source: Some(&self.source), name: self.name() }.judge(steps, calls)
-        };
+        let refused = self.policy_judge(&self.control.lock().node).judge_calls(steps, survey, calls);
 
         let here = steps.here.clone();
         let judge = CallJudge { survey, client: &self.source.name, here: &here, faulty };
@@ -334,6 +342,23 @@ impl PathTrace<'_> {
                 judge.explain(steps, call);
             }
         }
+    }
+
+    /// Adds the `policy` rows for a ping to one address, unless it would pass no TAP.
+    fn judge_ping(&self, attempt: &mut AddressAttempt, survey: &Survey, interfaces: &[InterfaceState]) {
+        if CallPath::of(&attempt.exit, interfaces) != CallPath::Tap || attempt.steps.has_failures() {
+            return;
+        }
+
+        // No backend sees a ping to a virtual IP.
+        let mut targets = survey.targets[attempt.targets.clone()].iter().map(|observed| &observed.target);
+        let receiver = targets.find(|target| target.at == attempt.to);
+        self.policy_judge(&self.control.lock().node).judge_ping(&mut attempt.steps, attempt.to.ip(), receiver);
+    }
+
+    fn policy_judge<'a>(&'a self, node: &'a NodeState) -> PolicyJudge<'a> {
+        let name = self.name().map(|text| DestinationName::new(text, self.is_resolved_by_vxmesh));
+        PolicyJudge { node, now: self.control.now(), source: Some(&self.source), name }
     }
 
     /// The destination's name. `None` if the user has given an address.

@@ -287,7 +287,7 @@ fn mark_applied(
     node.change_attachment(id, |attachment| {
         attachment.labels = EngineLabels::Applied;
         attachment.rate = attachment.rate.or(rate);
-        attachment.given = Some(GivenSettings::new(rules, None));
+        attachment.given = Some(GivenSettings::new(rules, None).with_single_rules(&given.rules));
     });
     Ok(given)
 }

@@ -18,8 +18,8 @@ use crate::wire::mac::Mac;
 const DNS_PORT: u16 = 53;
 const DNS_OVER_TLS_PORT: u16 = 853;
 /// The only ports on which server names are read: on others, the server may speak first.
-pub(crate) const HTTP_PORT: u16 = 80;
-pub(crate) const HTTPS_PORT: u16 = 443;
+pub const HTTP_PORT: u16 = 80;
+pub const HTTPS_PORT: u16 = 443;
 const DHCP_SERVER_PORTS: [u16; 2] = [67, 547];
 
 /// Where the other end of a connection is.

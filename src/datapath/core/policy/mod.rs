@@ -43,8 +43,7 @@ mod tests;
 mod verdict;
 
 pub use self::action::Action;
-pub use self::endpoint::{EndpointPolicy, Neighborhood, PeerPlace};
-pub(crate) use self::endpoint::{HTTP_PORT, HTTPS_PORT};
+pub use self::endpoint::{EndpointPolicy, HTTP_PORT, HTTPS_PORT, Neighborhood, PeerPlace};
 pub use self::labels::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, check_labels};
 pub use self::lan::LanSubnets;
 pub use self::other_family::OtherFamilyClients;

@@ -15,6 +15,7 @@ use vxmesh_datapath::wire::frame::protocol::TCP;
 use vxmesh_datapath::wire::mac::Mac;
 
 use crate::api;
+use crate::daemon::shared::policy_view::has_name;
 use crate::host::error::Error;
 
 /// The port of a protocol without ports, such as ICMP.
@@ -345,10 +346,6 @@ fn representatives(node: &NodeState, subject: &Subject) -> Vec<EndpointRecord> {
         }
         _ => node.endpoints_obeying(subject).into_iter().cloned().collect(),
     }
-}
-
-fn has_name(name: &str, aliases: &[String], wanted: &str) -> bool {
-    name.eq_ignore_ascii_case(wanted) || aliases.iter().any(|alias| alias.eq_ignore_ascii_case(wanted))
 }
 
 /// The endpoint with an address, or the backends of a virtual IP.

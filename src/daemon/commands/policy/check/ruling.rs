@@ -187,7 +187,7 @@ fn own_ruling<'a>(state: &DaemonState, interface: &'a EndpointRecord, attempt: &
     } else if verdict.passes() && is_outside_client {
         closed_family_obstacle(tables, interface, attempt)
     } else if is_not_allowed {
-        uncovered_address(tables, interface, attempt)
+        uncovered_address(tables, interface, attempt).map(|it| format!("{}: allow {}", it.cause, it.target))
     } else {
         None
     };
