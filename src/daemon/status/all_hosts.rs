@@ -44,8 +44,12 @@ impl Control {
         }
 
         let control = self.clone();
-        blocking_reserved(&STATUS_THREADS, move || control.with_unchecked(ClusterStatus::merge(answers), failures))
-            .await
+        blocking_reserved(&STATUS_THREADS, move || {
+            let mut status = control.with_unchecked(ClusterStatus::merge(answers), failures);
+            status.notes.extend(control.degraded_services_note());
+            status
+        })
+        .await
     }
 
     fn own_cluster_host(&self) -> ClusterHost {

@@ -5,10 +5,12 @@
 //! | `report` | builds the response of `vxmesh status` |
 //! | `all_hosts` | asks all members for their problems, for `status --cluster` |
 //! | `problem_scan`, `duplicate_ids` | look for problems that no component reports itself |
+//! | `degraded_services` | the note on services with failing backends |
 //! | `losses` | turns limits that cause drops into problems |
 //! | [`events`], `metrics` | the event log; Prometheus metrics |
 
 mod all_hosts;
+mod degraded_services;
 mod duplicate_ids;
 pub mod events;
 pub(super) mod losses;

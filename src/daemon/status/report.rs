@@ -41,6 +41,7 @@ impl Control {
                 .chain(self.protection_notes())
                 .chain(self.edge.other_family_notes())
                 .chain(self.hidden_clients_note())
+                .chain(self.degraded_services_note())
                 .chain(docker_notes)
                 .chain(withheld_rule_notes)
                 .collect(),

@@ -2,7 +2,7 @@
 //! tested elsewhere.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpListener};
 
 use serde_json::{Value, json};
 use vxmesh::api::{BackendState, Service};
@@ -231,6 +231,31 @@ fn a_service_that_is_not_well_says_so() {
     assert_eq!(data(&shop.boxes[0], "tasks.shop").len(), 2);
     shop.fabric.heal();
     wait_backends([a], "shop", 3);
+}
+
+#[test]
+fn a_failing_backend_beside_a_ready_one_is_a_note_and_no_problem() {
+    need!(root());
+    let host = one_host();
+    host.ok("network create red --subnet 10.1.0.0/24");
+    host.ok("service create shop --network red --health tcp:80,interval=100ms");
+    let backends = [Netns::new("one"), Netns::new("two")];
+    let listen = |backend: &Netns| backend.bind(|| TcpListener::bind(("0.0.0.0", 80)));
+    let [_first, second] = backends.each_ref().map(listen);
+    for backend in &backends {
+        host.attach("red", backend, "--service shop");
+    }
+    wait_backends([&host], "shop", 2);
+    assert!(!host.ok("status").contains("service ps"));
+
+    drop(second);
+    wait_backends([&host], "shop", 1);
+
+    let note = "note: some backends of service shop (1 of 2 ready) are failing: run `vxmesh service ps shop`";
+    for command in ["status --check", "status --cluster --check"] {
+        let shown = host.ok(command);
+        assert!(shown.contains(note), "{command}: {shown}");
+    }
 }
 
 #[test]
