@@ -39,7 +39,8 @@ fn first_alias_for_id(endpoint: &Endpoint) -> Option<&str> {
     endpoint.aliases.first().filter(|_| endpoint.name == output::short(&endpoint.id)).map(String::as_str)
 }
 
-fn remote_host(endpoint: &Endpoint) -> Option<&str> {
+/// The name of the endpoint's host, unless that is the one that has listed it.
+pub(in crate::cli) fn remote_host(endpoint: &Endpoint) -> Option<&str> {
     match &endpoint.holder {
         Holder::Remote { node, .. } => Some(node),
         _ => None,
@@ -70,6 +71,13 @@ impl ContainerNames {
         found
     }
 
+    /// The containers among all endpoints of the cluster. `own_host` is the one that has listed them.
+    pub(in crate::cli) fn among(endpoints: &[Endpoint], own_host: &str) -> ContainerNames {
+        let mut found = ContainerNames::default();
+        found.add(endpoints, own_host);
+        found
+    }
+
     /// Adds the containers behind these names. A large cluster's list of endpoints is long, so this asks for it only if
     /// a name is a new id. If the daemon does not answer, the table shows the ids.
     pub(in crate::cli) fn look_up(&mut self, client: &Client, mut names: Vec<&str>) {
@@ -83,10 +91,14 @@ impl ContainerNames {
         let Ok(status) = client.status() else { return };
 
         self.without_name.extend(names.into_iter().map(str::to_owned));
-        let engine_names = engine_names(&endpoints);
-        for endpoint in &endpoints {
+        self.add(&endpoints, &status.details.status.name);
+    }
+
+    fn add(&mut self, endpoints: &[Endpoint], own_host: &str) {
+        let engine_names = engine_names(endpoints);
+        for endpoint in endpoints {
             if let Some(name) = engine_names.get(endpoint.id.as_str()) {
-                let host = remote_host(endpoint).unwrap_or(&status.details.status.name).to_owned();
+                let host = remote_host(endpoint).unwrap_or(own_host).to_owned();
                 self.known.insert(endpoint.name.clone(), ContainerName { name: (*name).to_owned(), host });
             } else if endpoint.aliases.is_empty() {
                 // A container that has just started gets its aliases a moment later.

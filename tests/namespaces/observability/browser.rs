@@ -94,6 +94,12 @@ impl Browser<'_> {
         assert!(is_shown, "{selector} has no {words:?}:\n{}\n{:?}", self.text("body"), self.complaints());
     }
 
+    /// Whether all of an element is on the screen.
+    pub(super) fn is_in_view(&self, selector: &str) -> bool {
+        let is_inside = "it => it.height > 0 && it.top >= 0 && it.bottom <= innerHeight + 1";
+        self.value(&format!("({is_inside})(document.querySelector({selector:?}).getBoundingClientRect())")) == true
+    }
+
     /// Clicks with the mouse, so the element must be visible and not covered.
     pub(super) fn click(&self, selector: &str) {
         let found = self.call("/element", &json!({"using": "css selector", "value": selector}));

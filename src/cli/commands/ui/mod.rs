@@ -3,7 +3,7 @@
 //! All users of a host reach its loopback address, and so do other sites' pages in a browser there. Every path
 //! therefore begins with a secret token.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,19 +15,19 @@ use futures_util::FutureExt;
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::value::RawValue;
 use vxmesh_controlplane::compact::CollectBTree;
 
 use crate::api;
 use crate::cli::output;
 use crate::cli::output::cluster_view::ClusterView;
-use crate::cli::output::container_names::ContainerNames;
+use crate::cli::output::container_names::{ContainerNames, remote_host};
 use crate::client::{Client, encode, path};
 use crate::host::http::tcp::{self, HttpResponse};
 
 /// The files of the page, by name.
-const WEB_UI_FILES: [(&str, &str); 17] = [
+const WEB_UI_FILES: [(&str, &str); 19] = [
     ("index.html", include_str!("page/index.html")),
     ("style.css", include_str!("page/style.css")),
     ("captions.js", include_str!("page/captions.js")),
@@ -35,6 +35,7 @@ const WEB_UI_FILES: [(&str, &str); 17] = [
     ("daemon.js", include_str!("page/daemon.js")),
     ("dom.js", include_str!("page/dom.js")),
     ("explain.js", include_str!("page/explain.js")),
+    ("filter.js", include_str!("page/filter.js")),
     ("format.js", include_str!("page/format.js")),
     ("layout.js", include_str!("page/layout.js")),
     ("lists.js", include_str!("page/lists.js")),
@@ -44,6 +45,7 @@ const WEB_UI_FILES: [(&str, &str); 17] = [
     ("networks.js", include_str!("page/networks.js")),
     ("panel.js", include_str!("page/panel.js")),
     ("problems.js", include_str!("page/problems.js")),
+    ("refusals.js", include_str!("page/refusals.js")),
     ("view.js", include_str!("page/view.js")),
 ];
 /// The browser runs only these files, sends requests nowhere else, and refuses to parse a string as HTML.
@@ -124,13 +126,37 @@ struct WebUiState {
     services: Box<RawValue>,
     policy: Box<RawValue>,
     traffic: Box<RawValue>,
+    endpoints: Vec<ListedEndpoint>,
     container_names: ContainerNames,
 }
 
-/// The part of the daemon's traffic report that the server reads. The page gets all of it.
-#[derive(Deserialize)]
-struct ReportedContainers {
-    containers: Vec<api::Party>,
+/// What the traffic report lacks: it has no addresses, and no endpoints of hosts that do not answer.
+#[derive(Serialize)]
+struct ListedEndpoint {
+    id: String,
+    name: String,
+    network: String,
+    node_name: String,
+    addresses: Vec<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    service: Option<String>,
+    /// The container's id in its engine.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    container: Option<String>,
+}
+
+impl ListedEndpoint {
+    fn new(endpoint: api::Endpoint, own_host: &str) -> ListedEndpoint {
+        ListedEndpoint {
+            node_name: remote_host(&endpoint).unwrap_or(own_host).to_owned(),
+            id: endpoint.id,
+            name: endpoint.name,
+            network: endpoint.network,
+            addresses: endpoint.addresses.iter().map(|address| address.addr()).collect(),
+            service: endpoint.service.map(|service| service.name),
+            container: endpoint.container,
+        }
+    }
 }
 
 impl WebUi {
@@ -196,17 +222,18 @@ impl WebUi {
         let of_cluster = client.cluster_status()?;
         let query = if focus.is_empty() { String::new() } else { format!("?focus={}", encode(focus)) };
         let traffic: Box<RawValue> = client.get(&format!("{}{query}", path(&["traffic"])))?;
-        let ReportedContainers { containers } = serde_json::from_str(traffic.get())?;
+        let endpoints = client.endpoints(&api::EndpointFilter { away: true, ..Default::default() })?;
         Ok(WebUiState {
             status: ClusterView::new(&of_cluster),
-            node: status.name,
             encrypted_networks: status.encrypted.networks.into_iter().map(|network| network.name).collect(),
             nodes: client.get(&path(&["nodes"]))?,
             networks: client.get(&path(&["networks"]))?,
             services: client.get(&path(&["services"]))?,
             policy: client.get(&path(&["policy"]))?,
             traffic,
-            container_names: ContainerNames::of(&client, containers.iter().map(|party| party.name.as_str())),
+            container_names: ContainerNames::among(&endpoints, &status.name),
+            endpoints: endpoints.into_iter().map(|endpoint| ListedEndpoint::new(endpoint, &status.name)).collect(),
+            node: status.name,
         })
     }
 

@@ -166,7 +166,7 @@ mod long {
             "networks": [{"Name": x, "IPAM": {"Config": [{"Subnet": x}]}}],
             "services": [{"name": x, "published": [], "networks": [], "ready": 0, "backends": [backend]}],
             "policy": {"rules": [{"id": x, "subject": x, "action": x, "target": x}]},
-            "container_names": {x: {"name": x, "host": x}},
+            "endpoints": [], "container_names": {x: {"name": x, "host": x}},
         });
         browser.value(&format!("void (window.fetch = async () => Response.json({state}))"));
         for list in ["#problems code", "#notes", "#host-list", "#network-list", "#service-list", "#rule-list"] {

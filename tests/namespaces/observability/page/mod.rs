@@ -1,17 +1,22 @@
 //! The page of `vxmesh ui`, in a browser. With VXMESH_PICTURES=DIRECTORY, the tests save what they see.
 
 mod cluster;
+mod faults;
+mod filter;
 mod large_cluster;
+mod layout;
+mod long_names;
 mod shop;
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 
 use super::Running;
 use super::browser::{Browser, ENTER, TAB};
+use support::dns::{ELSEWHERE, Manner, Upstream};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::one_host;
+use support::lab::{UNDERLAY, one_host};
 use support::netns::Netns;
 use support::{root, tool, wait_until};
 
@@ -36,6 +41,27 @@ impl Served {
 
     fn curl(&self, arguments: &str) -> String {
         self.ns.run(&format!("curl --silent --include --noproxy * {arguments}"))
+    }
+}
+
+/// A machine outside the cluster that is the hosts' resolver, their client and their internet.
+struct Outside {
+    _resolver: Upstream,
+    ns: Netns,
+}
+
+impl Outside {
+    fn start(fabric: &Fabric) -> Outside {
+        let ns = fabric.plug(99);
+        ns.address(&format!("{ELSEWHERE}/32"), UNDERLAY);
+        Outside { _resolver: Upstream::start(&ns, Ipv4Addr::new(10, 99, 0, 99), Manner::Honest), ns }
+    }
+
+    /// Starts a host that uses this machine.
+    fn host(&self, fabric: &Fabric, number: u8, name: &str) -> Host {
+        let ns = fabric.plug(number);
+        ns.ip(&format!("route add {ELSEWHERE} via {}", Fabric::vtep(99)));
+        Host::start(ns, Fabric::vtep(number), &["--name", name, "--dns", "10.99.0.99"])
     }
 }
 

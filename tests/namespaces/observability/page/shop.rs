@@ -2,18 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use serde_json::Value;
 
-use super::{bytes_shown, can_browse, group, send, widest_line};
+use super::{Outside, bytes_shown, can_browse, group, send, widest_line};
 use crate::observability::browser::{Browser, ENTER, ESCAPE};
 use crate::observability::{Running, at, named};
 use support::cluster::wait_settled;
-use support::dns::{self, ELSEWHERE, Manner, Upstream};
+use support::dns::{self, ELSEWHERE};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{UNDERLAY, wait_network};
+use support::lab::wait_network;
 use support::netns::Netns;
 use support::{SHORT_WAIT, wait_until};
 
@@ -29,24 +29,17 @@ const SERVICES: [(&str, usize, &str); 8] = [
     ("agent", 6, "data"),
 ];
 
-/// Three hosts with 30 containers, and a machine outside that is their resolver, their client and their internet.
+/// Three hosts with 30 containers.
 struct Shop {
     hosts: Vec<Host>,
     containers: BTreeMap<String, Netns>,
-    _resolver: Upstream,
-    outside: Netns,
+    outside: Outside,
 }
 
 impl Shop {
     fn start(fabric: &Fabric) -> Shop {
-        let outside = fabric.plug(99);
-        outside.address(&format!("{ELSEWHERE}/32"), UNDERLAY);
-        let resolver = Upstream::start(&outside, Ipv4Addr::new(10, 99, 0, 99), Manner::Honest);
-        let start = |(number, name)| {
-            let ns = fabric.plug(number);
-            ns.ip(&format!("route add {ELSEWHERE} via {}", Fabric::vtep(99)));
-            Host::start(ns, Fabric::vtep(number), &["--name", name, "--dns", "10.99.0.99"])
-        };
+        let outside = Outside::start(fabric);
+        let start = |(number, name)| outside.host(fabric, number, name);
         let hosts: Vec<Host> = (1..).zip(["host-a", "host-b", "host-c"]).map(start).collect();
         hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
         wait_settled(&hosts.iter().collect::<Vec<_>>());
@@ -77,7 +70,7 @@ impl Shop {
             (name, ns)
         };
         let containers = replicas.chain(singles).enumerate().map(attach).collect();
-        Shop { hosts, containers, _resolver: resolver, outside }
+        Shop { hosts, containers, outside }
     }
 
     /// A workload's containers.
@@ -97,7 +90,7 @@ impl Shop {
     fn call_outside(&self, client: &str, name: &str, kilobytes: usize) {
         assert_eq!(dns::data(&self.containers[client], name), [ELSEWHERE]);
         let to = SocketAddr::new(ELSEWHERE.parse().unwrap(), 443);
-        send(&self.containers[client], &self.outside, to, kilobytes * 1000);
+        send(&self.containers[client], &self.outside.ns, to, kilobytes * 1000);
     }
 
     /// `backup` sends most, and `agent` is refused. All of it must fit into the minute that the page shows, also on a
@@ -134,7 +127,7 @@ impl Shop {
         listeners.iter().for_each(|listener| listener.set_nonblocking(true).unwrap());
         let (mut client, mut server) = (None, None);
         wait_until("the published port is open", || {
-            client = self.outside.enter(|| TcpStream::connect((Fabric::vtep(1), 443)).ok());
+            client = self.outside.ns.enter(|| TcpStream::connect((Fabric::vtep(1), 443)).ok());
             client.is_some()
         });
         wait_until("a replica accepts", || {
@@ -194,7 +187,7 @@ fn each_refusal_has_one_cause(browser: &Browser) {
     assert!(denied.contains("refused by the rule") && !denied.contains("do not allow"), "{denied}");
     // The shop has no `allow` rule.
     let call = "{ reason: 'the rules do not allow it', rule: 'no rule allows it' }";
-    let cause = browser.value(&format!("import('./lists.js').then(it => it.refusalCause({call}).textContent)"));
+    let cause = browser.value(&format!("import('./refusals.js').then(it => it.refusalCause({call}).textContent)"));
     assert_eq!(cause, "no rule allows it");
 }
 
@@ -275,7 +268,7 @@ mod long {
 
         browser.press(&format!("{ESCAPE}{ESCAPE}/host-b:22"));
         assert_eq!((hash(), browser.count("#map .line")), ("#filter=host-b%3A22".into(), 1));
-        browser.tab_to("#refused .button");
+        browser.tab_to("#refused button");
         browser.press(ENTER);
         browser.wait_text("#cause", "allow-egress");
         browser.picture("explain");

@@ -20,6 +20,17 @@ export interface EndpointTraffic extends Party {
   refused: number;
 }
 
+/** `ListedEndpoint` in `mod.rs`. */
+export interface ListedEndpoint {
+  id: string;
+  name: string;
+  network: string;
+  node_name: string;
+  addresses: string[];
+  service?: string;
+  container?: string;
+}
+
 /** What links and flows have in common. */
 export interface Call {
   source: Party;
@@ -37,10 +48,12 @@ export interface Call {
 }
 
 export interface Link extends Call {
+  source_ip?: string;
   destination_ip?: string;
   protocol?: string;
   destination_port?: number;
   connections: number;
+  last_seen_seconds?: number;
 }
 
 export interface Flow extends Call {
@@ -91,6 +104,7 @@ export interface Policy {
 export interface Explanation {
   steps: { step: string; node_name: string; result: string; found: string }[];
   problem?: string;
+  command?: string;
 }
 
 export interface Problem {
@@ -132,7 +146,7 @@ export interface HostStatus {
 export interface NetworkDetails {
   Name: string;
   Internal: boolean;
-  IPAM: { Config: { Subnet: string }[] };
+  IPAM: { Config: { Subnet: string; Gateway?: string }[] };
 }
 
 /** `WebUiState` in `mod.rs`. */
@@ -151,5 +165,6 @@ export interface State {
     away?: string[];
     warnings?: string[];
   };
+  endpoints: ListedEndpoint[];
   container_names: Record<string, { name: string; host: string }>;
 }

@@ -1,9 +1,10 @@
 // What the cluster has, with or without traffic: hosts, networks, services and rules.
 
 import { byId, classes, html, prose, span, table, tableRow, update } from "./dom.js";
+import { matcher, nothingMatches } from "./filter.js";
 import { compareNames, counted, duration, firstFew, nameWithHost, shortName, subjectText } from "./format.js";
 import { leftOut, publishedText, readiness, ruleText } from "./lists.js";
-import { groupBy, matcher } from "./model.js";
+import { groupBy } from "./model.js";
 import { networkLabel } from "./networks.js";
 import { href } from "./view.js";
 
@@ -15,7 +16,7 @@ import { href } from "./view.js";
 /** The filter searches `texts`. `cells` is called only for the rows that are shown.
  * @typedef {{ key: string, texts: string[], cells: () => Child[] }} Entry */
 /** `ifEmpty` is shown in place of no entries.
- * @typedef {{ title: string, columns: Column[], entries: Entry[], ifEmpty: string }} List */
+ * @typedef {{ title: string, noun: string, columns: Column[], entries: Entry[], ifEmpty: string }} List */
 
 const LIMITS = { rows: 100, backends: 8 };
 
@@ -71,8 +72,8 @@ function hostList({ nodes, status }, model, view) {
       framesCell(host),
       ...pathCells(host),
       host.version,
-      // Of a host that does not answer, only the endpoints are known. Containers have only their host's name.
-      (!hasNamesake && model.containers.filter(it => it.host === host.name).length) || host.endpoints,
+      // Containers have only their host's name.
+      hasNamesake ? host.endpoints : model.containers.filter(it => it.host === host.name).length,
       problemsCell(own),
     ];
   };
@@ -81,6 +82,7 @@ function hostList({ nodes, status }, model, view) {
   );
   return {
     title: "Hosts",
+    noun: "host",
     columns: [
       ["Name", "first"],
       ["State", ""],
@@ -114,10 +116,11 @@ function networkList({ networks }, model, view) {
   });
   return {
     title: "Networks",
+    noun: "network",
     columns: [
       ["Name", "first"],
       ["Subnets", ""],
-      ["Containers", "number"],
+      ["Containers", "number extra"],
     ],
     entries,
     ifEmpty: "No networks yet. Create one with `vxmesh network create`.",
@@ -179,11 +182,12 @@ function serviceList({ services }, model, view) {
   });
   return {
     title: "Services",
+    noun: "service",
     columns: [
       ["Name", "first"],
-      ["Virtual IP", "extra whole"],
-      ["Published", "extra whole"],
-      ["State", "word"],
+      ["Virtual IP", "extra"],
+      ["Published", "extra"],
+      ["State", ""],
       ["Backends", ""],
     ],
     entries,
@@ -200,8 +204,9 @@ function ruleList({ policy }) {
   }));
   return {
     title: "Rules",
+    noun: "rule",
     columns: [
-      ["Applies to", "whole"],
+      ["Applies to", ""],
       ["Rule", ""],
     ],
     entries,
@@ -219,13 +224,14 @@ export function renderCluster(state, model, view) {
     "rule-list": ruleList,
   };
   for (const [id, list] of Object.entries(lists)) {
-    const { title, columns, entries, ifEmpty } = list(state, model, view);
+    const { title, noun, columns, entries, ifEmpty } = list(state, model, view);
     const shown = entries.filter(it => matches(it.texts));
     const rows = shown.slice(0, LIMITS.rows).map(it => tableRow(columns, { "data-key": it.key }, it.cells()));
     update(byId(id), [
       html("h2", {}, counted(title, shown.length, entries.length)),
       html("div", { class: "rows" }, table(columns, rows), leftOut(shown.length, LIMITS.rows, "p")),
       !entries.length && html("p", { class: "quiet" }, prose(ifEmpty)),
+      entries.length > 0 && !shown.length && html("p", { class: "quiet" }, nothingMatches(entries.length, noun)),
     ]);
   }
 

@@ -43,11 +43,46 @@ export const span = (classes, ...children) => html("span", { class: classes }, .
 export const prose = text =>
   span("prose", ...text.split(/`([^`]+)`/).map((piece, index) => (index % 2 ? html("code", {}, piece) : piece)));
 
+/** An address or a subnet of either family. */
+const ADDRESS = /(\d+(?:\.\d+){3}(?:\/\d+)?|(?:[\da-f]*:){2,}[\da-f]*(?:\/\d+)?(?![a-z]))/;
+/** In characters. A word up to this long fits into any cell. */
+const LONGEST_WORD = 16;
+/** A part of a long name: up to a separator, or as long as a word may be. */
+const NAME_PART = new RegExp(`[^_.:@/-]{1,${LONGEST_WORD}}[_.:@/-]?|.`, "gu");
+
+/** A replica's number or a port, which would look lost on a line of its own. */
+const NUMBER_PART = /^\d{1,5}\W?$/;
+
+/** @param {string} word */
+function breakLongWord(word) {
+  if (word.length <= LONGEST_WORD) return word;
+  const [first, ...rest] = word.match(NAME_PART) ?? [];
+  return span("long", first, ...rest.flatMap(part => [!NUMBER_PART.test(part) && html("wbr", {}), part]));
+}
+
+/**
+ * Lets the long names in an element wrap at their separators, and keeps its addresses whole. A browser takes
+ * `shop_mail_worker_1` for one word. If it may break that anywhere, it also squeezes the other cells to one letter.
+ * @param {Element} element
+ */
+export function withBreaks(element) {
+  for (const child of [...element.childNodes]) {
+    if (child instanceof Element) withBreaks(child);
+    if (!(child instanceof Text)) continue;
+
+    const pieces = child.data
+      .split(ADDRESS)
+      .flatMap((piece, index) => (index % 2 ? span("word", piece) : piece.split(/( )/).map(breakLongWord)));
+    if (pieces.some(it => it instanceof Element)) child.replaceWith(...nodesOf(pieces));
+  }
+  return element;
+}
+
 /** A column's title, and the classes of its cells. @typedef {string[]} Column */
 
 /** @param {Column[]} columns @param {Attributes} attributes @param {Child[]} cells */
 export const tableRow = (columns, attributes, cells) =>
-  html("tr", attributes, ...cells.map((cell, column) => html("td", { class: columns[column][1] }, cell)));
+  withBreaks(html("tr", attributes, ...cells.map((cell, column) => html("td", { class: columns[column][1] }, cell))));
 
 /** Nothing if there are no rows. @param {Column[]} columns @param {Element[]} rows */
 export function table(columns, rows) {
@@ -71,6 +106,14 @@ export function byId(id) {
 
 /** @param {string} id */
 export const inputById = id => /** @type {HTMLInputElement} */ (byId(id));
+
+/** Scrolls as little as shows an element, or its beginning. One that begins near the top is in view already, and
+ * scrolling would only move the map away from under the pointer. @param {Element} element */
+export function reveal(element) {
+  const { top } = element.getBoundingClientRect();
+  if (top < 0) element.scrollIntoView({ block: "start" });
+  else if (top > innerHeight / 4) element.scrollIntoView({ block: "nearest" });
+}
 
 /** @param {Node} node */
 const keyOf = node => (node instanceof Element ? node.getAttribute("data-key") : null);

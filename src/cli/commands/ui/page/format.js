@@ -70,5 +70,8 @@ export function duration(seconds) {
   return seconds < 86400 ? `${Math.floor(seconds / 3600)} h` : plural(Math.floor(seconds / 86400), "day");
 }
 
+/** `1 of 2 ready`. @param {{ ready: number, backends: unknown[] }} service */
+export const readyText = ({ ready, backends }) => `${ready} of ${backends.length} ready`;
+
 /** `Hosts (4)`, or `Hosts (1 of 4)` under a filter. @param {string} title @param {number} shown @param {number} all */
 export const counted = (title, shown, all) => `${title} (${shown === all ? all : `${shown} of ${all}`})`;

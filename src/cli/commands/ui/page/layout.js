@@ -5,8 +5,8 @@ import { compareNames } from "./format.js";
 import { getOrAdd, groupBy, OUTSIDE_CLIENTS, sum } from "./model.js";
 
 /**
- * A box, or a gap that a column keeps free for the lines that pass through it.
- * @typedef {{ column: number, y: number, height: number }} Slot
+ * A box, or a gap that a column keeps free for the lines that pass through it. `headroom` must stay free above it.
+ * @typedef {{ column: number, y: number, height: number, headroom?: number }} Slot
  */
 /** @typedef {Slot & { key: string, end?: "clients" | "servers", closedHeight: number }} Vertex */
 /** `via` becomes the gaps on its way, from left to right. @typedef {{ from: Vertex, to: Vertex, via: Slot[] }} Edge */
@@ -207,7 +207,7 @@ export function layOut(vertices, edges, space) {
   for (const [index, it] of vertices.entries()) it.height = heights[index];
   for (const slots of best.columns) {
     slots.reduce((above, slot) => {
-      slot.y = Math.max(slot.y, above.y + above.height + Math.min(spacing, 20));
+      slot.y = Math.max(slot.y, above.y + above.height + Math.max(Math.min(spacing, 20), slot.headroom ?? 0));
       return slot;
     });
   }

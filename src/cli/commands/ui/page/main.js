@@ -2,15 +2,17 @@
 
 import { renderCluster } from "./cluster.js";
 import { ask, messageOf } from "./daemon.js";
-import { byId, html, inputById, prose, update } from "./dom.js";
-import { explain } from "./explain.js";
+import { byId, html, inputById, prose, reveal, update } from "./dom.js";
+import { copyCommand, explain } from "./explain.js";
+import { filterModel } from "./filter.js";
 import { addContainerNames, nameWithHost, plural, size } from "./format.js";
-import { renderBusiest, renderRefusals, renderWorkloads } from "./lists.js";
+import { renderBusiest, renderWorkloads } from "./lists.js";
 import { renderMap, watchMap } from "./map.js";
-import { buildModel, filterModel, sum } from "./model.js";
+import { buildModel, sum } from "./model.js";
 import { renderNetworks } from "./networks.js";
 import { loadPanel, renderPanel } from "./panel.js";
 import { renderProblems } from "./problems.js";
+import { renderRefusals } from "./refusals.js";
 import { currentView, href } from "./view.js";
 
 /** @import { State } from "./api.d.ts" */
@@ -28,25 +30,31 @@ let panelOpener = null;
 
 const selected = () => latest?.model.containers.find(it => it.handle === view.container);
 
+/** @param {State} state @param {Model} model */
+function summaryText(state, model) {
+  const away = state.nodes.filter(it => it.away).length;
+  const hosts = plural(state.nodes.length, "host") + (away ? ` (${away} away)` : "");
+  const unreported = model.containers.filter(it => it.isUnreported).length;
+  const containers = plural(model.containers.length, "container") + (unreported ? ` (${unreported} unreachable)` : "");
+  const total = size(sum(model.links, it => it.bytes));
+  return `${hosts}, ${containers}, ${total} in the last minute, as seen from ${state.node}`;
+}
+
 function render() {
   if (!latest) return;
   const { state, model } = latest;
   const shown = filterModel(model, view.filter);
-  const total = sum(model.links, it => it.bytes);
-  const away = state.nodes.filter(it => it.away).length;
-  const hosts = plural(state.nodes.length, "host") + (away ? ` (${away} away)` : "");
-  const counts = `${hosts}, ${plural(model.containers.length, "container")}`;
-  update(byId("summary"), [`${counts}, ${size(total)} in the last minute, as seen from ${state.node}`]);
-  renderProblems(state);
+  update(byId("summary"), [summaryText(state, model)]);
+  renderProblems(state, model, view);
   renderCluster(state, model, view);
   for (const id of ["busiest", "refusals"]) byId(id).hidden = Boolean(view.container);
-  renderPanel(selected(), model.links, view);
-  renderBusiest(shown.links, total, view);
-  renderRefusals(shown.links, view);
+  renderPanel(selected(), model, view);
+  renderBusiest(shown, model, view);
+  renderRefusals(shown, model, view);
   renderWorkloads(shown, model, view);
   renderNetworks(model.networks, view);
   // Last, because the others decide whether a scroll bar takes some of its width.
-  renderMap(shown.links, view, selected());
+  renderMap(shown, view, selected());
   const names = [...state.services, ...model.containers.map(it => it.endpoints[0])]
     .slice(0, MAX_SUGGESTIONS)
     .map(it => it.name);
@@ -61,7 +69,22 @@ async function refreshPanel() {
   const container = selected();
   if (!container) return;
   await loadPanel(container);
-  renderPanel(selected(), latest?.model.links ?? [], view);
+  if (latest) renderPanel(selected(), latest.model, view);
+}
+
+/** The panel grows when its details arrive, so it is brought into view twice. */
+async function openPanel() {
+  const { container } = view;
+  byId("panel").focus({ preventScroll: true });
+  reveal(byId("panel"));
+  await refreshPanel();
+  if (view.container === container) reveal(byId("panel"));
+}
+
+/** Shows the panel and the answer that the URL names. Any earlier, the first state would push them out of view. */
+async function showFirstView() {
+  if (view.container) await openPanel();
+  if (view.from || view.to) void explain(view);
 }
 
 async function refresh() {
@@ -75,9 +98,10 @@ async function refresh() {
       byId("failure").hidden = true;
       if (!isPaused) {
         addContainerNames(state.container_names);
-        latest = { state, model: buildModel(state) };
+        const isFirst = !latest;
+        latest = { state, model: buildModel(state, latest?.model) };
         render();
-        await refreshPanel();
+        await (isFirst ? showFirstView() : refreshPanel());
       }
     } catch (error) {
       update(byId("failure"), [prose(`Not up to date: ${messageOf(error)}`)]);
@@ -96,9 +120,8 @@ function followUrl() {
   if (view.container && !before.container) panelOpener = document.activeElement;
   render();
   if (view.container !== before.container) {
-    const target = view.container ? byId("panel") : panelOpener;
-    if (target instanceof HTMLElement) target.focus();
-    void refreshPanel();
+    if (view.container) void openPanel();
+    else if (panelOpener instanceof HTMLElement) panelOpener.focus();
   }
   if (view.from !== before.from || view.to !== before.to) void explain(view);
 }
@@ -108,6 +131,12 @@ function followUrl() {
 function go(changes, how = "pushState") {
   history[how](null, "", href(view, changes));
   followUrl();
+}
+
+/** Tests a connection, also the one that is shown: a rule may have changed since. @param {string} from @param {string} to */
+function explainNow(from, to) {
+  if (from === view.from && to === view.to) void explain(view);
+  else go({ from, to });
 }
 
 /** Escape takes back one choice after the other. */
@@ -145,12 +174,13 @@ byId("pause").addEventListener("click", () => {
 });
 byId("explain").addEventListener("submit", event => {
   event.preventDefault();
-  const [from, to] = ["from", "to"].map(id => inputById(id).value.trim());
-  if (from === view.from && to === view.to) void explain(view);
-  else go({ from, to });
+  explainNow(inputById("from").value.trim(), inputById("to").value.trim());
 });
+byId("refused").addEventListener("click", ({ target }) => {
+  if (target instanceof HTMLButtonElement) explainNow(target.dataset.from ?? "", target.dataset.to ?? "");
+});
+byId("copy").addEventListener("click", copyCommand);
 
 inputById("filter").value = view.filter;
 watchMap();
-void explain(view);
 void refresh();

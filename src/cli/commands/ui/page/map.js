@@ -2,15 +2,15 @@
 
 import { abridge, nameWidth, qualifyNamesakes } from "./captions.js";
 import { byId, classes, html, share, span, svg, update } from "./dom.js";
-import { compareNames, firstFew, plural, size, withPorts } from "./format.js";
+import { compareNames, firstFew, plural, readyText, size, withPorts } from "./format.js";
 import { layOut } from "./layout.js";
-import { containersOf, getOrAdd, groupBy, isRefused, sum } from "./model.js";
+import { backendOf, containersOf, failingBackends, getOrAdd, groupBy, isDegraded, isRefused, sum } from "./model.js";
 import { networkMark, networkText, stripe } from "./networks.js";
 import { href, toggleLink } from "./view.js";
 
 /** @import { Child } from "./dom.js" */
 /** @import { Edge, Vertex } from "./layout.js" */
-/** @import { Member, NamedLink, Workload } from "./model.js" */
+/** @import { Member, Model, NamedLink, Workload } from "./model.js" */
 /** @import { View } from "./view.js" */
 
 /** `refused` counts the failed connections that it has begun, `refusing` those to it.
@@ -36,6 +36,8 @@ const SIZES = {
   minGap: 36,
   maxLine: 14,
   arrow: 6,
+  // How far a badge stands out above its box.
+  badge: 12,
   // What stands beside a name. Only a dense head has bytes and replicas in the same line.
   padding: 17,
   mark: 11,
@@ -76,6 +78,15 @@ function outageOf(workload) {
   return service.backends.length ? "no ready backend" : "no backends";
 }
 
+/** What is wrong with a workload's service, if anything. @param {Workload | undefined} workload */
+function faultOf(workload) {
+  const service = workload?.service;
+  return service && isDegraded(service) ? readyText(service) : outageOf(workload);
+}
+
+/** @param {Box} box */
+const badgeOf = box => faultOf(box.workload) ?? (box.refused > 0 && "refused");
+
 /**
  * The items that get a place of their own: the wanted ones, those that are down or have most refusals, and then the
  * busiest.
@@ -93,15 +104,17 @@ function choose(items, limit, loads, isWanted, down = []) {
   return new Set([...ranked].slice(0, limit - 1));
 }
 
-/** @param {NamedLink[]} links @param {View} view @param {Member | undefined} selected */
-function boxesOf(links, view, selected) {
+/** A box for each workload with traffic, and for each service with failing backends, which may be why it has none.
+ * @param {Model} model @param {View} view @param {Member | undefined} selected */
+function boxesOf({ links, workloads }, view, selected) {
   const loads = loadsBy(links, end => end.workload);
+  for (const it of workloads) if (failingBackends(it.service).length) getOrAdd(loads, it, noLoad);
   const isWanted = (/** @type {Workload} */ it) => view.open.includes(it.group ?? "") || it === selected?.workload;
   /** @type {Map<Workload, Box>} */
   const boxes = new Map();
   for (const all of groupBy([...loads.keys()], it => [it.end])) {
     const { end } = all[0];
-    const shown = choose(all, end ? LIMITS.ends : LIMITS.inner, loads, isWanted, all.filter(outageOf));
+    const shown = choose(all, end ? LIMITS.ends : LIMITS.inner, loads, isWanted, all.filter(faultOf));
     const box = (/** @type {string} */ key, /** @type {string} */ name) =>
       /** @type {Box} */ ({
         key,
@@ -120,6 +133,7 @@ function boxesOf(links, view, selected) {
     for (const it of all) boxes.set(it, shown.has(it) ? { ...box(it.key, it.name), workload: it } : rest);
   }
   for (const [box, load] of loadsBy(links, end => boxes.get(end.workload))) Object.assign(box ?? {}, load);
+  for (const box of boxes.values()) box.headroom = badgeOf(box) ? SIZES.badge : 0;
   qualifyNamesakes([...new Set(boxes.values())]);
   return boxes;
 }
@@ -205,7 +219,8 @@ function placeColumns(boxes, hasLastArcs, width, isDense) {
         sum(extras, it => it),
       ),
   );
-  const widths = bare.map((own, column) => (count === 1 ? width - margin : Math.floor(own + granted * extras[column])));
+  const singleWidth = Math.min(width - margin, 1.5 * SIZES.maxBox);
+  const widths = bare.map((own, column) => (count === 1 ? singleWidth : Math.floor(own + granted * extras[column])));
   const gap = count === 1 ? margin : (width - margin - sum(widths, it => it)) / (count - 1);
   const columns = widths.map((own, column) => ({
     x: Math.round(sum(widths.slice(0, column), it => it + gap)),
@@ -337,10 +352,9 @@ function drawBox(box, caption, view, largest, selected) {
   const replicas = replicasOf(box);
   const link = group ? toggleLink(view, group) : panelLink(workload?.members[0]);
   const networks = workload?.networks ?? [];
-  const outage = outageOf(workload);
-  const badge = outage ?? (box.refused > 0 && "refused");
+  const badge = badgeOf(box);
   const facts = [
-    outage,
+    faultOf(workload),
     replicas && plural(replicas, box.end ? "client" : "container"),
     networks.length > 0 && `on ${firstFew(networks.map(networkText))}`,
     size(box.bytes),
@@ -359,18 +373,22 @@ function drawBox(box, caption, view, largest, selected) {
     const own = { style: `height: ${row.height}px; ${share(row.bytes, busiest)}`, title: row.text };
     if (row.isHost) return html("div", { ...own, class: "host" }, span("name", row.text));
     const panel = panelLink(row.member);
+    const backend = row.member && backendOf(row.member);
+    const isFailing = backend && failingBackends(workload?.service).includes(backend);
+    const load = row.bytes > 0 ? span("number quiet", size(row.bytes)) : row.refused > 0 && span("bad", "refused");
     return html(
       panel ? "a" : "div",
       { ...own, ...panel, class: "member share", "data-key": row.key },
       span(classes("name", row.refused > 0 && "bad"), row.text),
-      row.bytes > 0 ? span("number quiet", size(row.bytes)) : row.refused > 0 && span("bad", "refused"),
+      isFailing ? span("number warn", "not ready") : load,
     );
   });
   const isOpen = rows.length > 0 || (selected && workload === selected.workload);
+  const health = outageOf(workload) ? "down" : isDegraded(workload?.service) && "degraded";
   return html(
     "div",
     {
-      class: classes("box", box.end && "end", box.refused > 0 && "refused", outage && "down", isOpen && "open"),
+      class: classes("box", box.end && "end", box.refused > 0 && "refused", health, isOpen && "open"),
       style: `left: ${box.x}px; top: ${box.y}px; width: ${box.width}px; height: ${box.height}px; ${stripe(networks)}`,
       "data-key": box.key,
       "data-bytes": box.bytes,
@@ -380,15 +398,16 @@ function drawBox(box, caption, view, largest, selected) {
   );
 }
 
-/** @param {NamedLink[]} links @param {View} view @param {Member | undefined} selected */
-export function renderMap(links, view, selected) {
+/** @param {Model} model @param {View} view @param {Member | undefined} selected */
+export function renderMap(model, view, selected) {
   const map = byId("map");
-  if (!links.length) {
+  const { links } = model;
+  const boxOf = boxesOf(model, view, selected);
+  if (!boxOf.size) {
     map.style.height = "";
     const text = view.filter ? "No traffic in the last minute matches the filter." : "No traffic in the last minute.";
     return update(map, [html("p", { class: "quiet" }, text)]);
   }
-  const boxOf = boxesOf(links, view, selected);
   const boxes = [...new Set(boxOf.values())];
   const boxAt = (/** @type {NamedLink["from"]} */ end) => /** @type {Box} */ (boxOf.get(end.workload));
   const pairs = links.map(it => ({ from: boxAt(it.from), to: boxAt(it.to) }));

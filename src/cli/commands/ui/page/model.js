@@ -2,7 +2,7 @@
 
 import { compareNames, portText, shortName, withPorts } from "./format.js";
 
-/** @import { Call, EndpointTraffic, Link, MissingNode, Party, Service, State } from "./api.d.ts" */
+/** @import { Call, EndpointTraffic, Link, ListedEndpoint, MissingNode, Party, Service, State } from "./api.d.ts" */
 
 /** `index` is its place among all networks, by name.
  * @typedef {{ name: string, isEncrypted: boolean, index: number }} Network */
@@ -15,6 +15,7 @@ import { compareNames, portText, shortName, withPorts } from "./format.js";
  * @property {string} host
  * @property {string} handle what stands for it in a URL: the name, unless another container has it too
  * @property {EndpointTraffic[]} endpoints none if it is no container, or has been removed
+ * @property {boolean} [isUnreported] whether its host does not answer, so that its traffic is unknown
  * @property {Network[]} networks
  * @property {Workload} workload
  */
@@ -33,7 +34,8 @@ import { compareNames, portText, shortName, withPorts } from "./format.js";
 
 /** @typedef {{ workload: Workload, member?: Member }} End */
 /** @typedef {{ link: Link, from: End, to: End, bytes: number, port: string }} NamedLink */
-/** @typedef {{ workloads: Workload[], containers: Member[], links: NamedLink[], networks: Network[] }} Model */
+/** @typedef {{ workloads: Workload[], containers: Member[], links: NamedLink[], networks: Network[],
+ *   addressesOf: (party: Party) => string[] }} Model */
 
 /** No service can have this name. */
 export const OUTSIDE_CLIENTS = "(outside)";
@@ -43,6 +45,9 @@ export const bytesOf = call => call.sent_bytes + call.received_bytes;
 
 /** @param {Call} call */
 export const isRefused = call => call.verdict !== "FORWARDED";
+
+/** Whether a call was refused, or would have been without a dry run. @param {Call} call */
+export const hasFailed = call => isRefused(call) || Boolean(call.dry_run);
 
 /** @template T @param {T[]} items @param {(item: T) => number} value */
 export const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
@@ -64,6 +69,62 @@ export function groupBy(items, key) {
 /** The hosts whose data is missing, except sleeping laptops.
  * @param {{ missing: MissingNode[], away?: string[] }} answer */
 export const failedHosts = ({ missing, away }) => missing.filter(it => !away?.includes(it.node_name));
+
+/** The backends that take no traffic because of a fault. One that starts or drains is part of an ordinary update.
+ * @param {Service | undefined} service */
+export const failingBackends = service =>
+  service?.backends.filter(it => ["unhealthy", "away", "off_network"].includes(it.state)) ?? [];
+
+/** Whether a service still serves, although some of its backends have failed. @param {Service | undefined} service */
+export const isDegraded = service => Boolean(service?.ready) && failingBackends(service).length > 0;
+
+/** A container as a backend of its service, on a network where it takes no traffic if there is one.
+ * @param {Member} container */
+export function backendOf({ workload, endpoints }) {
+  const own = workload.service?.backends.filter(({ id }) => endpoints.some(it => it.id === id)) ?? [];
+  return own.find(it => it.reason) ?? own.at(0);
+}
+
+/** The container behind a backend. @param {Workload} workload @param {{ id: string }} backend */
+export const containerBehind = (workload, { id }) =>
+  workload.members.find(member => member.endpoints.some(it => it.id === id));
+
+/**
+ * The endpoints of the hosts that have not answered, without traffic. Only a host itself tells which of its endpoints
+ * are one container, and of which workload, so that comes from its last answer, or else from the links to them.
+ * @param {State} state @param {Model | undefined} previous @returns {EndpointTraffic[]}
+ */
+function unreportedEndpoints({ endpoints, traffic }, previous) {
+  const reported = new Set(traffic.containers.map(it => it.id));
+  const silentHosts = new Set(traffic.missing.map(it => it.node_name));
+  const earlier = new Map(previous?.containers.flatMap(it => it.endpoints).map(it => [it.id, it]));
+  const called = new Map(traffic.links.map(it => [it.destination.id, it.destination_workload]));
+
+  /** @param {ListedEndpoint} endpoint */
+  const withoutTraffic = endpoint => ({
+    ...endpoint,
+    kind: "container",
+    workload: earlier.get(endpoint.id)?.workload ?? called.get(endpoint.id),
+    container_id: earlier.get(endpoint.id)?.container_id ?? endpoint.container,
+    sent_bytes_per_second: 0,
+    received_bytes_per_second: 0,
+    last_minute_bytes: 0,
+    connections: 0,
+    refused: 0,
+  });
+  return endpoints.filter(it => silentHosts.has(it.node_name) && !reported.has(it.id)).map(withoutTraffic);
+}
+
+/** Makes the function that gives the addresses behind a party's name. @param {State} state */
+function addressBook({ endpoints, nodes, networks }) {
+  const ofEndpoint = new Map(endpoints.map(it => [it.id, it.addresses]));
+  /** @param {Party} party */
+  return ({ kind, id, name, network }) => {
+    if (kind === "host") return nodes.filter(it => it.name === name).map(it => it.vtep);
+    if (kind !== "gateway") return ofEndpoint.get(id ?? "") ?? [];
+    return networks.find(it => it.Name === network)?.IPAM.Config.flatMap(it => it.Gateway ?? []) ?? [];
+  };
+}
 
 /** Gives workloads and containers their networks. Returns all of these.
  * @param {Workload[]} workloads @param {string[]} created also those without containers
@@ -91,8 +152,12 @@ function assignNetworks(workloads, created, encrypted) {
   return all;
 }
 
-/** @param {State} state @returns {Model} */
-export function buildModel({ traffic, services, networks: created, encrypted_networks }) {
+/** @param {State} state @param {Model | undefined} previous @returns {Model} */
+export function buildModel(state, previous) {
+  const { traffic, services, networks: created, encrypted_networks } = state;
+  const unreported = new Set(unreportedEndpoints(state, previous));
+  const endpoints = [...traffic.containers, ...unreported];
+
   /** @type {Map<string, Workload>} */
   const workloads = new Map();
   /** @type {Map<string, Member>} */
@@ -136,16 +201,17 @@ export function buildModel({ traffic, services, networks: created, encrypted_net
 
   for (const service of services) groupOf(service.name).service = service;
   // The daemon finds a Compose service by an endpoint's name, which a replica has lost to the one on another host.
-  const byName = new Map(traffic.containers.map(it => [`${it.name} ${it.network}`, it]));
+  const byName = new Map(endpoints.map(it => [`${it.name} ${it.network}`, it]));
   const workloadOfNamesake = (/** @type {EndpointTraffic} */ it) => {
     const namesake = byName.get(`${shortName(it.name)} ${it.network}`);
     return namesake?.service ? undefined : namesake?.workload;
   };
   // A container on two networks may be a backend on only one of them.
   const grouped = (/** @type {EndpointTraffic} */ it) => it.workload ?? it.service ?? workloadOfNamesake(it);
-  for (const endpoint of traffic.containers.toSorted((a, b) => Number(!grouped(a)) - Number(!grouped(b)))) {
+  for (const endpoint of endpoints.toSorted((a, b) => Number(!grouped(a)) - Number(!grouped(b)))) {
     const member = containerOf(endpoint.container_id ?? endpoint.id, endpoint, grouped(endpoint));
     member.endpoints.push(endpoint);
+    member.isUnreported = unreported.has(endpoint);
     byEndpoint.set(endpoint.id, member);
   }
   const containers = [...members.values()].sort((a, b) => compareNames(a.name, b.name));
@@ -164,11 +230,14 @@ export function buildModel({ traffic, services, networks: created, encrypted_net
     created.map(it => it.Name),
     encrypted_networks,
   );
-  return { workloads: [...workloads.values()], containers, links, networks };
+  return { workloads: [...workloads.values()], containers, links, networks, addressesOf: addressBook(state) };
 }
 
 /** The containers that a workload has now. @param {Workload} workload */
 export const containersOf = workload => workload.members.filter(member => member.endpoints.length > 0);
+
+/** What the links of one relation have in common. @param {NamedLink} link */
+export const workloadKeys = ({ from, to }) => [from.workload.key, to.workload.key];
 
 /** `web → db:5432`, for links between the same workloads. @param {[NamedLink, ...NamedLink[]]} links */
 export function relationText(links) {
@@ -177,54 +246,4 @@ export function relationText(links) {
     to.workload.name,
     links.map(it => it.port),
   )}`;
-}
-
-/**
- * Makes the test of whether each word of the filter is in one of some texts. A whole name stands only for what has it,
- * so `web-1` does not find web-10.
- * @param {Model} model @param {string} filter
- */
-export function matcher(model, filter) {
-  const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
-  const names = new Set(
-    [...model.workloads, ...model.containers, ...model.networks]
-      .map(it => it.name)
-      .concat(model.containers.map(it => it.host))
-      .map(name => name.toLowerCase()),
-  );
-  /** @param {(string | false | undefined)[]} texts */
-  return texts => {
-    const own = texts.flatMap(text => (text ? [text.toLowerCase()] : []));
-    return words.every(word => own.some(text => (names.has(word) ? text === word : text.includes(word))));
-  };
-}
-
-/** Keeps what matches the filter. @param {Model} model @param {string} filter @returns {Model} */
-export function filterModel(model, filter) {
-  if (!filter.trim()) return model;
-  const matches = matcher(model, filter);
-  /** @param {Party} party */
-  const partyTexts = party => [party.name, shortName(party.name), party.node_name, party.network];
-  const links = model.links.filter(({ link, from, to, port }) =>
-    matches([
-      ...[link.source, link.destination].flatMap(party => [
-        ...partyTexts(party),
-        party.kind === "outside" && "outside",
-      ]),
-      from.workload.name,
-      to.workload.name,
-      withPorts(to.workload.name, [port]),
-      link.destination_ip,
-      (isRefused(link) || link.dry_run) && "refused",
-    ]),
-  );
-  const linked = new Set(links.flatMap(({ from, to }) => [from.member, to.member]));
-  const containers = model.containers.filter(
-    it => linked.has(it) || matches([it.workload.name, ...it.endpoints.flatMap(partyTexts)]),
-  );
-  const wanted = new Set(containers.map(it => it.workload));
-  const workloads = model.workloads.filter(
-    it => wanted.has(it) || matches([it.name, ...(it.members.length ? [] : it.networks.map(({ name }) => name))]),
-  );
-  return { ...model, workloads, containers, links };
 }

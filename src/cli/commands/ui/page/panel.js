@@ -1,29 +1,43 @@
 // A container's panel: its addresses, ports, rules and latest flows.
 
 import { ask, messageOf } from "./daemon.js";
-import { byId, html, prose, span, update } from "./dom.js";
-import { firstFew, nameWithHost, plural, portText, size, subjectText, withPorts } from "./format.js";
-import { publishedText, refusalCause, ruleText } from "./lists.js";
-import { bytesOf, failedHosts, groupBy, isRefused, sum } from "./model.js";
+import { byId, html, prose, span, update, withBreaks } from "./dom.js";
+import { firstFew, nameWithHost, plural, portText, readyText, size, subjectText, withPorts } from "./format.js";
+import { publishedText, ruleText } from "./lists.js";
+import {
+  backendOf,
+  bytesOf,
+  containerBehind,
+  failedHosts,
+  failingBackends,
+  groupBy,
+  hasFailed,
+  isRefused,
+  sum,
+} from "./model.js";
 import { networkMark, networkText } from "./networks.js";
+import { refusalCause } from "./refusals.js";
 import { href } from "./view.js";
 
 /** @import { Endpoint, Flow, Flows, Policy } from "./api.d.ts" */
 /** @import { Child } from "./dom.js" */
-/** @import { Member, NamedLink } from "./model.js" */
+/** @import { Member, Model, NamedLink } from "./model.js" */
 /** @import { View } from "./view.js" */
 
 /** An answer for each endpoint of the container, or why there is none. @template T @typedef {T[] | string} Answers */
 
 const MAX_FLOWS = 12;
 const MAX_RULES = 100;
+const MAX_FAILING_BACKENDS = 3;
 
 /** By the container's key. Only the latest is kept, but an answer for an earlier one may still arrive.
  * @type {Map<string, { endpoints: Answers<Endpoint>, policies: Answers<Policy>, flows: Answers<Flows> }>} */
 const details = new Map();
 
 /** Asks for what the state of the cluster does not tell about a container. @param {Member} container */
-export async function loadPanel({ key, endpoints: own }) {
+export async function loadPanel({ key, endpoints: own, isUnreported }) {
+  if (isUnreported) return;
+
   const askEach = (/** @type {string} */ route) =>
     Promise.all(own.map(({ id }) => ask(route, { id, last: String(MAX_FLOWS) }))).catch(messageOf);
   const [endpoints, policies, flows] = await Promise.all(["endpoint", "rules", "flows"].map(askEach));
@@ -49,12 +63,21 @@ function definitions(terms) {
   );
 }
 
+/** @param {string} ip @param {string | undefined} network */
+const addressOn = (ip, network) => span("", ip, span("quiet", ` on ${network}`));
+
+/** @param {Member} container @returns {[string, Child[]]} */
+const networksTerm = ({ networks }) => [
+  "Networks",
+  networks.map(it => span("network", networkMark(it), networkText(it))),
+];
+
 /** @param {Member} container @param {Endpoint[]} endpoints @param {NamedLink[]} links */
 function facts(container, endpoints, links) {
   const { service } = container.workload;
   const called = links.filter(it => it.to.member === container && !isRefused(it.link) && it.link.destination_port);
   const total = (/** @type {"last_minute_bytes" | "connections"} */ field) => sum(container.endpoints, it => it[field]);
-  const addresses = endpoints.flatMap(it => it.addresses.map(ip => span("", ip, span("quiet", ` on ${it.network}`))));
+  const addresses = endpoints.flatMap(it => it.addresses.map(ip => addressOn(ip, it.network)));
   const ports = [
     ...endpoints.flatMap(it => it.published ?? []).map(port => `published ${publishedText(port)}`),
     ...(service?.published ?? []).map(port =>
@@ -70,10 +93,10 @@ function facts(container, endpoints, links) {
         span("quiet", " used in the last minute"),
       ),
   ].filter(Boolean);
-  const backend = service?.backends.find(({ id }) => container.endpoints.some(it => it.id === id));
+  const backend = backendOf(container);
   return [
     definitions([
-      ["Networks", container.networks.map(it => span("network", networkMark(it), networkText(it)))],
+      networksTerm(container),
       ["Addresses", addresses],
       [
         "Aliases",
@@ -95,6 +118,38 @@ function facts(container, endpoints, links) {
   ];
 }
 
+/** What to look at if backends of the container's service have failed. @param {Member} container @param {View} view */
+function serviceFaults({ workload }, view) {
+  const { service } = workload;
+  // A container is a backend on each of the service's networks.
+  const failing = groupBy(failingBackends(service), it => [containerBehind(workload, it)?.key ?? it.id]);
+  if (!service || !failing.length) return undefined;
+
+  const items = failing.slice(0, MAX_FAILING_BACKENDS).map(([backend]) => {
+    const container = containerBehind(workload, backend);
+    const link = { class: "link", href: container && href(view, { container: container.handle }) };
+    const name = html("a", link, container?.name ?? backend.name);
+    return html("li", {}, name, ` on ${backend.node}: `, prose(backend.reason ?? backend.state));
+  });
+  const isUnhealthy = failing.some(([backend]) => backend.state === "unhealthy");
+  return html(
+    "div",
+    { id: "faults" },
+    html("strong", { class: service.ready ? "warn" : "bad" }, `${service.name}: ${readyText(service)}`),
+    html("ul", {}, ...items),
+    isUnhealthy && html("p", {}, "Check that the server in that container is running, and read its log."),
+    html("p", { class: "quiet" }, prose(`\`vxmesh service ps ${service.name}\` lists all backends.`)),
+  );
+}
+
+/** What the other hosts know of a container whose own host does not answer.
+ * @param {Member} container @param {Model} model */
+function lastKnownFacts(container, model) {
+  const addresses = container.endpoints.flatMap(it => model.addressesOf(it).map(ip => addressOn(ip, it.network)));
+  const text = `Its host, ${container.host}, does not answer, so its state and its traffic are unknown.`;
+  return [html("p", { class: "bad" }, text), definitions([networksTerm(container), ["Addresses", addresses]])];
+}
+
 /** @param {Policy[]} policies */
 function rules(policies) {
   const all = groupBy(
@@ -106,7 +161,7 @@ function rules(policies) {
     .map(rule =>
       html(
         "li",
-        { class: "row" },
+        { class: "title" },
         ruleText(rule),
         span("detail quiet", rule.dry_run && span("warn", "dry run, "), subjectText(rule.subject)),
       ),
@@ -136,10 +191,10 @@ function flowItem(container, flow) {
       "p",
       { class: "row" },
       span("number detail quiet", new Date(flow.time).toLocaleTimeString("en-GB")),
-      html("span", { class: "name", title: text }, text),
+      span("relation", text),
       !isRefused(flow) && span("number detail", state !== "closed" && span("quiet", `${state}, `), size(bytesOf(flow))),
     ),
-    (isRefused(flow) || flow.dry_run) && refusalCause(flow),
+    hasFailed(flow) && refusalCause(flow),
   );
 }
 
@@ -154,8 +209,8 @@ function flows(container, answers) {
   ];
 }
 
-/** @param {Member | undefined} container @param {NamedLink[]} links @param {View} view */
-export function renderPanel(container, links, view) {
+/** @param {Member | undefined} container @param {Model} model @param {View} view */
+export function renderPanel(container, model, view) {
   const panel = byId("panel");
   panel.hidden = !view.container;
   for (const key of details.keys()) if (key !== container?.key) details.delete(key);
@@ -166,15 +221,23 @@ export function renderPanel(container, links, view) {
     html("a", { class: "link number", href: href(view, { container: "" }), "aria-keyshortcuts": "Escape" }, "Close"),
   );
   if (!container) return update(panel, [title, html("p", { class: "quiet" }, "No such container is attached.")]);
-  const known = details.get(container.key);
+
   const { group } = container.workload;
-  update(panel, [
-    title,
-    html("p", { class: "quiet" }, `${group ? `part of ${group}, ` : ""}running on ${container.host}`),
-    html("div", { id: "facts" }, ...whenAnswered(known?.endpoints, all => facts(container, all, links))),
-    html("h3", {}, "Rules"),
-    html("div", { id: "rules" }, ...whenAnswered(known?.policies, rules)),
-    html("h3", {}, "Recent flows"),
-    html("div", { id: "flows" }, ...whenAnswered(known?.flows, all => flows(container, all))),
-  ]);
+  const host = `${container.isUnreported ? "last seen" : "running"} on ${container.host}`;
+  const place = html("p", { class: "quiet" }, group && `part of ${group}, `, host);
+  const known = details.get(container.key);
+  const parts = container.isUnreported
+    ? lastKnownFacts(container, model)
+    : [
+        serviceFaults(container, view),
+        html("div", { id: "facts" }, ...whenAnswered(known?.endpoints, all => facts(container, all, model.links))),
+        html("h3", {}, "Rules"),
+        html("div", { id: "rules" }, ...whenAnswered(known?.policies, rules)),
+        html("h3", {}, "Recent flows"),
+        html("div", { id: "flows" }, ...whenAnswered(known?.flows, all => flows(container, all))),
+      ];
+  update(
+    panel,
+    [title, place, ...parts].map(it => it && withBreaks(it)),
+  );
 }
