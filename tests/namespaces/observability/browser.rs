@@ -100,6 +100,11 @@ impl Browser<'_> {
         self.value(&format!("({is_inside})(document.querySelector({selector:?}).getBoundingClientRect())")) == true
     }
 
+    pub(super) fn clipboard(&self) -> Value {
+        self.devtools("Browser.grantPermissions", json!({"permissions": ["clipboardReadWrite"]}));
+        self.value("navigator.clipboard.readText()")
+    }
+
     /// Clicks with the mouse, so the element must be visible and not covered.
     pub(super) fn click(&self, selector: &str) {
         let found = self.call("/element", &json!({"using": "css selector", "value": selector}));

@@ -2,11 +2,12 @@
 //! tested elsewhere.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, TcpListener};
+use std::net::IpAddr;
 
 use serde_json::{Value, json};
 use vxmesh::api::{BackendState, Service};
 
+use crate::edge::basics::AddressMirror;
 use support::cluster::wait_backends;
 use support::dns::{can, code, data, dig, wait_name};
 use support::fabric::Fabric;
@@ -240,8 +241,7 @@ fn a_failing_backend_beside_a_ready_one_is_a_note_and_no_problem() {
     host.ok("network create red --subnet 10.1.0.0/24");
     host.ok("service create shop --network red --health tcp:80,interval=100ms");
     let backends = [Netns::new("one"), Netns::new("two")];
-    let listen = |backend: &Netns| backend.bind(|| TcpListener::bind(("0.0.0.0", 80)));
-    let [_first, second] = backends.each_ref().map(listen);
+    let [_first, second] = backends.each_ref().map(AddressMirror::start);
     for backend in &backends {
         host.attach("red", backend, "--service shop");
     }

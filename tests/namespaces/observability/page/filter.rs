@@ -19,20 +19,22 @@ mod long {
         browser.wait_text("#links", ":8000");
         browser.click("#pause");
         let search = |filter: &str| browser.open(&format!("{}#filter={filter}", lab.served.url));
-        let lines = || browser.value("[...document.querySelectorAll('#map .line')].map(it => it.textContent)");
+        let ends = "it => it.textContent.split(': ')[0]";
+        let lines = || browser.value(&format!("[...document.querySelectorAll('#map .line')].map({ends})"));
 
         for filter in ["80", ":80", &format!("{DB}:80")] {
             search(filter);
-            assert_eq!(lines(), json!([format!("{WORKER} → {DB}:80: the rules do not allow it")]), "{filter}");
+            assert_eq!(lines(), json!([format!("{WORKER} → {DB}:80")]), "{filter}");
         }
         search(&lab.at(BACKUP, 0).ip().to_string());
-        assert_eq!(lines(), json!([format!("{BACKUP} → {DB}:5432: 50.0 kB")]));
+        assert_eq!(lines(), json!([format!("{BACKUP} → {DB}:5432")]));
 
         search("zzz");
         assert_eq!(browser.text("#refusals h2"), "Refused (0 of 1)");
-        for (list, hidden) in [("#refused", "1 refusal"), ("#links", "150 kB"), ("#rule-list .quiet", "3 rules")] {
+        for (list, hidden) in [("#refused", "1 refusal"), ("#rule-list .quiet", "3 rules")] {
             assert_eq!(browser.text(list), format!("Nothing matches the filter, which hides {hidden}."));
         }
+        assert!(browser.text("#links").starts_with("Nothing matches the filter, which hides "));
 
         for (filter, text, is_found) in [
             ("53", "dns:53/udp", true),

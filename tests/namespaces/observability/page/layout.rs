@@ -51,8 +51,8 @@ mod long {
 
         scroll_through(&browser, "overview");
 
-        browser.click("#refused button");
-        browser.wait_text("#cause", "Problem");
+        browser.click(&format!("#refused button[data-from='{WORKER}']"));
+        browser.wait_text("#command", "vxmesh policy allow");
         scroll_through(&browser, "answer");
 
         for container in [WORKER, WEB_2] {
@@ -76,7 +76,7 @@ mod long {
             browser.wait_text("#refused", "Why?");
             browser.click("#refused button");
             browser.wait_text("#cause", "Problem");
-            assert!(browser.is_in_view("#cause"), "the answer on {screen:?}");
+            assert!(browser.is_in_view("#cause") && browser.is_in_view("#copy"), "the answer on {screen:?}");
 
             lab.load(&browser, &format!("from={WORKER}&to={DB}:80"));
             browser.wait_text("#cause", "Problem");

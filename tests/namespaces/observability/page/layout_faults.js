@@ -2,9 +2,10 @@
 (() => {
   const faults = new Set();
   const all = selector => [...document.querySelectorAll(selector)].filter(it => it.checkVisibility());
-  const nameOf = element => `${element.id || element.className || element.tagName} "${element.textContent.slice(0, 40)}"`;
+  const nameOf = it => `${it.id || it.className || it.tagName} "${it.textContent.slice(0, 40)}"`;
   const overlap = (a, b) =>
-    Math.min(a.right, b.right) - Math.max(a.left, b.left) > 1 && Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 1;
+    Math.min(a.right, b.right) - Math.max(a.left, b.left) > 1 &&
+    Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 1;
 
   for (const family of ["header > *, section", ".box, .badge"]) {
     const elements = all(family);

@@ -1,10 +1,10 @@
 //! A lab with the long names that Compose gives, and a browser that shows it.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 
 use super::{Outside, Served, send};
-use crate::edge::basics::{AddressMirror, PORT};
+use crate::edge::basics::{AddressMirror, PORT, see};
 use crate::observability::browser::Browser;
 use crate::observability::{at, named};
 use support::cluster::{wait_backends, wait_settled};
@@ -12,7 +12,7 @@ use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::wait_network;
 use support::netns::Netns;
-use support::{SHORT_WAIT, wait_until};
+use support::wait_until;
 
 pub(super) const WORKER: &str = "myshop_notifications_worker_1";
 pub(super) const DB: &str = "myshop_postgres_primary_1";
@@ -91,11 +91,6 @@ impl LongNamesLab {
         for (client, server, port) in [(WORKER, WEB_1, 8000), (WEB_2, DB, 5432), (BACKUP, DB, 5432)] {
             send(&self.containers[client], &self.containers[server], self.at(server, port), 50_000);
         }
-        refuse(&self.containers[WORKER], self.at(DB, 80));
+        see(&self.containers[WORKER], self.at(DB, 80)).unwrap_err();
     }
-}
-
-/// Makes a connection that must fail.
-pub(super) fn refuse(client: &Netns, to: SocketAddr) {
-    client.enter(|| TcpStream::connect_timeout(&to, SHORT_WAIT / 10)).unwrap_err();
 }

@@ -7,6 +7,7 @@ mod large_cluster;
 mod layout;
 mod long_names;
 mod shop;
+mod why;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};

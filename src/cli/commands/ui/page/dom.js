@@ -55,7 +55,8 @@ const NUMBER_PART = /^\d{1,5}\W?$/;
 
 /** @param {string} word */
 function breakLongWord(word) {
-  if (word.length <= LONGEST_WORD) return word;
+  // A browser would break an option such as `--ingress` after its dashes.
+  if (word.length <= LONGEST_WORD) return word.startsWith("--") ? span("word", word) : word;
   const [first, ...rest] = word.match(NAME_PART) ?? [];
   return span("long", first, ...rest.flatMap(part => [!NUMBER_PART.test(part) && html("wbr", {}), part]));
 }

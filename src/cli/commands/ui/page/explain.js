@@ -47,6 +47,13 @@ export async function copyCommand() {
   }
 }
 
+/** A problem without the command at its end, which is shown below it.
+ * @param {string | undefined} command @param {string} problem */
+function leadingTo(command, problem) {
+  const ending = ` \`${command}\``;
+  return command && problem.endsWith(ending) ? `${problem.slice(0, -ending.length)}:` : problem;
+}
+
 /** Explains the view's connection, or clears the form if it has none. @param {View} view */
 export async function explain({ from, to }) {
   const number = ++asked;
@@ -60,7 +67,7 @@ export async function explain({ from, to }) {
     problem: messageOf(error),
   }));
   if (number !== asked) return;
-  if (problem) show("bad", `Problem: ${problem}`, steps, command);
+  if (problem) show("bad", `Problem: ${leadingTo(command, problem)}`, steps, command);
   else if (steps.every(step => step.result === "ok")) show("good", "All steps passed.", steps);
   else show("warn", "No step failed, but some were degraded or could not be tested.", steps);
 }

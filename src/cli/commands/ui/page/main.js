@@ -133,7 +133,8 @@ function go(changes, how = "pushState") {
   followUrl();
 }
 
-/** Tests a connection, also the one that is shown: a rule may have changed since. @param {string} from @param {string} to */
+/** Tests a connection, also the one that is shown: a rule may have changed since.
+ * @param {string} from @param {string} to */
 function explainNow(from, to) {
   if (from === view.from && to === view.to) void explain(view);
   else go({ from, to });

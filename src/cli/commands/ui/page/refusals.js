@@ -1,6 +1,6 @@
 // The list of refused connections, each with its cause and a button that explains it.
 
-import { byId, html, prose, update, withBreaks } from "./dom.js";
+import { byId, html, prose, span, update, withBreaks } from "./dom.js";
 import { nothingMatches } from "./filter.js";
 import { compareNames, counted, duration, firstFew, nameWithHost, plural, portText, withPorts } from "./format.js";
 import { leftOut, relationHref } from "./lists.js";
@@ -67,7 +67,7 @@ const attemptsOf = links => sum(links, it => it.link.connections);
 const secondsSince = ({ link }) => link.last_seen_seconds ?? Infinity;
 
 /** `6 times by agent-1 and 5 more, last seen 12 s ago`. @param {Refusal} links */
-function historyText(links) {
+function historyLine(links) {
   const times = attemptsOf(links);
   const clients = links.flatMap(it =>
     it.from.member && it.from.workload.group ? nameWithHost(it.link.source.name) : [],
@@ -79,7 +79,8 @@ function historyText(links) {
 
   const seconds = Math.min(...links.map(secondsSince));
   const lastSeen = seconds < Infinity && `last seen ${seconds ? `${duration(seconds)} ago` : "just now"}`;
-  return [attempts.filter(Boolean).join(" "), lastSeen].filter(Boolean).join(", ");
+  const count = attempts.filter(Boolean).join(" ");
+  return html("p", { class: "detail quiet" }, count, count && lastSeen && ", ", lastSeen && span("word", lastSeen));
 }
 
 /** @param {Refusal} links @param {View} view */
@@ -109,7 +110,7 @@ function refusalItem(links, view) {
         button,
       ),
       refusalCause(links[0].link),
-      html("p", { class: "detail quiet" }, historyText(links)),
+      historyLine(links),
     ),
   );
 }
