@@ -215,20 +215,30 @@ impl NodeState {
         endpoint.marks.stands_by && claim.is_some_and(|claim| claim.standing != ClaimStanding::Standby)
     }
 
-    /// The addresses on this host that no name may lead to: those of standbys, and those of containers that their engine
-    /// has yet to describe, on the networks where they may turn out to be standbys.
-    pub fn withheld_addresses(&self) -> BTreeSet<IpAddr> {
-        let is_in_doubt = |key: &&ClaimKey| match self.claim_of(self.machine.me(), **key).map(|claim| claim.standing) {
+    /// Whether this host has a standby on a network, running or not, or a grant that may have been replaced.
+    fn may_have_standby_on(&self, network: Id) -> bool {
+        let mut on_network = self.claims.own.iter().filter(|key| key.is_on(network));
+        on_network.any(|key| match self.claim_of(self.machine.me(), *key).map(|claim| claim.standing) {
             Some(ClaimStanding::Standby) => true,
             Some(ClaimStanding::Granted(_)) => !self.claims.confirmed.contains(key),
             _ => false,
-        };
-        let in_doubt: Vec<&ClaimKey> = self.claims.own.iter().filter(is_in_doubt).collect();
+        })
+    }
 
+    /// Whether a local endpoint's network has a container here whose names Docker's resolver must not give out.
+    pub fn is_beside_standby(&self, endpoint: &Id) -> bool {
+        let Some(network) = self.tables.get_endpoint(endpoint).map(|it| it.network) else { return false };
+        self.may_have_standby_on(network)
+            || self.tables.endpoints_here().any(|it| it.network == network && it.marks.stands_by)
+    }
+
+    /// The addresses on this host that no name may lead to: those of standbys, and those of containers that their engine
+    /// has yet to describe, on the networks where they may turn out to be standbys.
+    pub fn withheld_addresses(&self) -> BTreeSet<IpAddr> {
         let may_stand_by = |endpoint: &EndpointRecord| {
             let is_undescribed =
                 endpoint.container.is_none() && self.attachments.get(&endpoint.id).is_some_and(|it| it.engine);
-            is_undescribed && in_doubt.iter().any(|key| key.is_on(endpoint.network))
+            is_undescribed && self.may_have_standby_on(endpoint.network)
         };
         let withheld =
             self.tables.endpoints_here().filter(|endpoint| endpoint.marks.stands_by || may_stand_by(endpoint));

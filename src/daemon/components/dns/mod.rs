@@ -108,7 +108,7 @@ impl ContainerDns {
         wanted
     }
 
-    /// Under rules about names, or without NAT, waits for an engine's new sandbox, and takes its queries. The engine
+    /// Under rules about names, without NAT or beside a standby, waits for an engine's new sandbox, and takes its queries. The engine
     /// asks no plug-in between the interface's move and the start of the container's process, and
     /// [`ContainerDns::serve`] would be too late for the first query. But before the move, the engine spends some time
     /// on its own firewall rules.
@@ -120,8 +120,9 @@ impl ContainerDns {
     ) -> Option<Intercepted<'_>> {
         let DaemonShared { dns, own, runtime, .. } = &*self.shared;
         // Labels that are still unknown may have such rules.
-        while (dns.needs_first_query(endpoint) || attachment.labels == EngineLabels::Awaited) && Instant::now() < until
-        {
+        let is_needed =
+            attachment.labels == EngineLabels::Awaited || self.shared.lock().node.is_beside_standby(&endpoint);
+        while (is_needed || dns.needs_first_query(endpoint)) && Instant::now() < until {
             if let Some(namespace) = netns::of_engine(attachment).ok()?.filter(|found| found.id() != own.id()) {
                 dns.intercept(runtime, &namespace);
                 return Some(Intercepted { dns, sandbox: attachment.sandbox.clone(), identity: namespace.id() });
