@@ -266,7 +266,7 @@ impl FixSearch<'_> {
         }
 
         let other_networks = match (subject, service) {
-            (Subject::Service(_), Some(service)) => service.networks.iter().copied().collect(),
+            (Subject::Service(_), Some(service)) => service.networks.clone(),
             _ => self.siblings(subject).iter().map(|sibling| sibling.network).collect(),
         };
         PeerSearch { node: self.node, network: endpoint.network, other_networks }.peers(attempt, *peer_name)
