@@ -182,19 +182,27 @@ networks:
         }
 
         wait_served_by(&a, &b);
+        assert_none_lost(&a, "by the updates");
+
         assert_eq!(b.run("vxmesh node drain 2>&1"), b.run("hostname"), "no warning");
+        // In systemd's order, so that the servers close the connections that Traefik keeps idle.
+        b.stop_docker();
+        b.stop_vxmesh();
         b.reboot();
         b.start_vxmesh();
         b.start_docker();
         in_project(&b, "docker compose up -d --wait");
         b.run("vxmesh node update --availability active");
         wait_served_by(&a, &b);
+        assert_none_lost(&a, "by the drain and the reboot");
+    }
 
-        let answers = a.run("docker kill client >/dev/null; docker logs client");
-        let lost = Vec::from_iter(answers.lines().filter(|line| line.contains(" lost ")));
+    fn assert_none_lost(host: &Host, cause: &str) {
+        let answers = host.run("docker logs client");
         for name in CLIENT_NAMES {
             println!("{name}: {} requests", answers.lines().filter(|line| line.starts_with(name)).count());
         }
-        assert!(lost.is_empty(), "{} were lost: {:?}", lost.len(), &lost[..lost.len().min(10)]);
+        let lost = Vec::from_iter(answers.lines().filter(|line| line.contains(" lost ")));
+        assert!(lost.is_empty(), "{} were lost {cause}: {:?}", lost.len(), &lost[..lost.len().min(10)]);
     }
 }
