@@ -146,7 +146,8 @@ fn dockers_resolver_gives_out_no_standby_while_dockerd_starts() {
     b.0.run(&format!(
         "docker run -d --restart always --stop-signal KILL --name client --network proxy busybox sh -c '{asking}'"
     ));
-    b.0.run("for _ in $(seq 12); do docker run -d --restart always --stop-signal KILL --network proxy busybox sleep 999; done");
+    let further = "docker run -d --restart always --stop-signal KILL --network proxy busybox sleep 999";
+    b.0.run(&format!("for _ in $(seq 12); do {further}; done"));
     for _ in 0..3 {
         b.0.stop_docker();
         b.0.start_docker();

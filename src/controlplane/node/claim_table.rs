@@ -232,8 +232,8 @@ impl NodeState {
             || self.tables.endpoints_here().any(|it| it.network == network && it.marks.stands_by)
     }
 
-    /// The addresses on this host that no name may lead to: those of standbys, and those of containers that their engine
-    /// has yet to describe, on the networks where they may turn out to be standbys.
+    /// The addresses on this host that no name may lead to: those of standbys, and those of containers that their
+    /// engine has yet to describe, on the networks where they may turn out to be standbys.
     pub fn withheld_addresses(&self) -> BTreeSet<IpAddr> {
         let may_stand_by = |endpoint: &EndpointRecord| {
             let is_undescribed =
@@ -245,8 +245,8 @@ impl NodeState {
         withheld.flat_map(|endpoint| &endpoint.addresses).copied().into_set()
     }
 
-    /// Whether the `routes` of an endpoint's container, which belongs to the Compose service `id`, are those of a holder
-    /// on another host.
+    /// Whether the `routes` of an endpoint's container, which belongs to the Compose service `id`, are those of a
+    /// holder on another host.
     pub fn has_routes_of_holder(&self, endpoint: &EndpointRecord, id: Id, routes: u64) -> bool {
         let node = self.other_node_of(endpoint).unwrap_or(self.machine.me());
         let claims = self.claims_to(ClaimKey::new(endpoint.network, id));

@@ -91,11 +91,16 @@ impl NodeState {
         }
     }
 
-    /// Deletes this node's claims and drains of endpoints from before a downgrade. The earlier release has not kept them
-    /// up to date: the standby of that time may be the only database now.
+    /// Deletes this node's claims and drains of endpoints from before a downgrade. The earlier release has not kept
+    /// them up to date: the standby of that time may be the only database now.
     pub fn forget_rotation(&mut self, now: Now) {
         let me = Some(self.machine.me());
-        let is_of_rotation = |key: &EntryKey| matches!(key, EntryKey::Extension(ExtensionKey { kind: NameClaim::KIND | EndpointRotation::KIND, owner, .. }) if *owner == me);
+        let is_of_rotation = |key: &EntryKey| match key {
+            EntryKey::Extension(ExtensionKey { kind: NameClaim::KIND | EndpointRotation::KIND, owner, .. }) => {
+                *owner == me
+            }
+            _ => false,
+        };
         let keys: Vec<EntryKey> =
             self.machine.replica().entries().map(|entry| entry.key).filter(is_of_rotation).collect();
         for key in keys {

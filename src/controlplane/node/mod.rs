@@ -163,7 +163,7 @@ pub struct NodeState {
     pair_tags: BTreeMap<NodeId, MemberTag>,
     /// How each member's endpoints are in the tables. `None` if they may differ.
     shown: BTreeMap<NodeId, Option<NodePresence>>,
-    /// Networks, services, and ranges, endpoints and claims of this node, that have changed, and may need further writes.
+    /// Networks, services, and this node's ranges, endpoints and claims, that have changed and may need further writes.
     unsettled: BTreeSet<EntryKey>,
     rules: RuleFollower,
     claims: ClaimTable,

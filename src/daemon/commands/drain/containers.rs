@@ -122,7 +122,7 @@ impl Control {
         Ok(containers)
     }
 
-    /// Fails if one of the containers is the last ready replica, or if that cannot be told, unless the drain `is_forced`.
+    /// Unless the drain `is_forced`, fails if a container is the last ready replica, or if that cannot be told.
     async fn check_replicas(&self, containers: &[NamedContainer], is_forced: bool) -> Result<ReplicaSurvey, Error> {
         let endpoints: Vec<EndpointRecord> = containers.iter().flat_map(|it| it.endpoints.clone()).collect();
         let deadline = Instant::now() + REPLICA_NEWS_TIMEOUT;

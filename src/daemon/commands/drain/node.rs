@@ -1,5 +1,5 @@
-//! `vxmesh node drain` and `vxmesh node update`. Flows to backends that outlast their service's drain timeout are reset.
-//! Direct connections are awaited too, but never reset: the containers stay attached, and can go on serving them.
+//! `vxmesh node drain` and `vxmesh node update`. Flows to backends that outlast their service's drain timeout are
+//! reset. Direct connections are awaited too, but never reset: the containers stay attached, and can go on serving.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

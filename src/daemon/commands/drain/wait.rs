@@ -29,7 +29,7 @@ pub(super) const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) const AVAILABILITY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long hosts have to answer a round of queries, and to reset their flows after the last drain timeout.
 const DRAIN_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Even with a timeout of 0, hosts have this long to hear of the drain. One that has not cannot be told from a busy one.
+/// Even with a timeout of 0, hosts have this long to hear of the drain. Until then, they count as busy.
 const MIN_FLOW_WAIT: Duration = Duration::from_secs(1);
 const DEFAULT_CONTAINER_DRAIN_SECONDS: u32 = 10;
 

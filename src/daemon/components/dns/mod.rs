@@ -108,8 +108,8 @@ impl ContainerDns {
         wanted
     }
 
-    /// Under rules about names, without NAT or beside a standby, waits for an engine's new sandbox, and takes its queries. The engine
-    /// asks no plug-in between the interface's move and the start of the container's process, and
+    /// Under rules about names, without NAT or beside a standby, waits for an engine's new sandbox, and takes its
+    /// queries. The engine asks no plug-in between the interface's move and the start of the container's process, and
     /// [`ContainerDns::serve`] would be too late for the first query. But before the move, the engine spends some time
     /// on its own firewall rules.
     pub(in crate::daemon) fn intercept(

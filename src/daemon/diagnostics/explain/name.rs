@@ -66,8 +66,8 @@ pub(super) fn diagnose(
     if let Some((standby, network)) = found.filter(|(endpoint, _)| endpoint.marks.stands_by) {
         let container = node.container_name(standby);
         let advice = format!(
-            "{container} has a volume and stands by for another host's container, which does not run: start that one, or \
-             see `vxmesh status --cluster`"
+            "{container} has a volume and stands by for another host's container, which does not run: start that one, \
+             or see `vxmesh status --cluster`"
         );
         return Err(steps.fail(StepKind::Name, format!("{name} has no address on {}", network.name), advice));
     }

@@ -121,8 +121,8 @@ fn bind() -> std::io::Result<TcpListener> {
     Ok(socket)
 }
 
-/// `all` containers of this `host` as readers see them. `rotation_of` is `None` for an endpoint that is not on a network
-/// of vxmesh.
+/// `all` containers of this `host` as readers see them. `rotation_of` is `None` for an endpoint that is not on a
+/// network of vxmesh.
 pub(super) fn local_containers(
     all: &[Arc<ContainerSummary>],
     host: &str,

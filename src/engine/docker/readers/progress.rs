@@ -41,8 +41,8 @@ impl ReaderProgress {
         EventSubscription(self.clone())
     }
 
-    /// Whether the reader has had time to stop using an endpoint. One that ignores those events need not have fetched the
-    /// list: Prometheus does that once a minute, and its idle connection would otherwise fail every drain.
+    /// Whether the reader has had time to stop using an endpoint. One that ignores those events need not have fetched
+    /// the list: Prometheus does that once a minute, and its idle connection would otherwise fail every drain.
     pub(super) fn has_left(&self, endpoint: &Id, now: Instant) -> bool {
         let withdrawals = self.lock();
         let known = if withdrawals.event_streams > 0 { &withdrawals.fetched } else { &withdrawals.offered };

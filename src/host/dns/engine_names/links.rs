@@ -1,7 +1,8 @@
 //! A container's links: `--link`, or Compose's `links`.
 //!
 //! They come before all networks. Docker's resolver knows them too, so a link never changes who answers. Where we do,
-//! it chooses the containers. The exception is a link with a target that takes no new clients, which Docker cannot know.
+//! it chooses the containers. The exception is a link with a target that takes no new clients, which Docker cannot
+//! know.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
