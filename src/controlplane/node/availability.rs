@@ -1,5 +1,4 @@
-//! `vxmesh node drain` and `vxmesh endpoint drain`: a node says in an extension that it or one of its endpoints is
-//! drained, and all nodes give those endpoints no new clients.
+//! `vxmesh node drain`: a node says in an extension that it is drained, and its endpoints get no new clients.
 //!
 //! The backends' entries stay as they are. Health checks therefore go on, new backends are drained too, and the way
 //! back restores nothing.
@@ -12,7 +11,7 @@ use vxmesh_datapath::core::Now;
 use super::NodeState;
 use crate::cluster::entry::{NodeId, Realm};
 use crate::cluster::extensions::ExtensionContent;
-use crate::tables::{EndpointLocation, Id, Refusal};
+use crate::tables::{EndpointLocation, Refusal};
 
 /// The extension has the node as its owner and its id. An active node has none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,19 +29,6 @@ impl NodeState {
         let me = self.machine.me();
         let content = if drained { Some(DrainedNode {}) } else { None };
         self.machine.write_addition(now, (Some(me), Realm::Cluster, me.id()), content);
-        Ok(())
-    }
-
-    /// Drains endpoints of this node, or ends that. One that is gone meanwhile is left out.
-    pub fn set_endpoints_drained(&mut self, now: Now, ids: &[Id], drained: bool) -> Result<(), Refusal> {
-        self.check_not_removed()?;
-
-        for id in ids {
-            if let Some(mut endpoint) = self.own_endpoint(id) {
-                endpoint.marks.is_drained = drained;
-                self.publish_endpoint(now, &endpoint);
-            }
-        }
         Ok(())
     }
 

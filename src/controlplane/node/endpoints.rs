@@ -132,7 +132,20 @@ impl NodeState {
         same.filter_map(|(id, _)| self.tables.get_endpoint(id)).any(|e| !e.published.is_empty())
     }
 
-    pub(super) fn own_endpoint(&self, id: &Id) -> Option<EndpointRecord> {
+    /// Drains endpoints of this node, or ends that. One that is gone meanwhile is left out.
+    pub fn set_endpoints_drained(&mut self, now: Now, ids: &[Id], drained: bool) -> Result<(), Refusal> {
+        self.check_not_removed()?;
+
+        for id in ids {
+            if let Some(mut endpoint) = self.own_endpoint(id) {
+                endpoint.marks.is_drained = drained;
+                self.publish_endpoint(now, &endpoint);
+            }
+        }
+        Ok(())
+    }
+
+    fn own_endpoint(&self, id: &Id) -> Option<EndpointRecord> {
         self.tables.get_endpoint(id).filter(|_| self.attachments.contains_key(id)).cloned()
     }
 

@@ -16,7 +16,7 @@
 //! | `range_request` | retries commands that need address ranges from other nodes |
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
 //! | `availability` | drained nodes and endpoints |
-//! | `claim_table`, `claims`, `claim_rounds`, `claim_conflicts` | which host's database has its names |
+//! | `claim_table`, `claims`, `claim_rounds`, `claim_effects`, `claim_conflicts` | databases' names |
 //! | `swarms` | which swarm of Docker has a network, and which nodes manage it |
 //! | `stand_ins` | the names and hosts of the networks that stand in for Docker's bridges |
 //! | `scratch` | a copy of the records, on which commands are tried |
@@ -44,6 +44,7 @@ mod allowlist;
 mod attachment;
 mod availability;
 mod claim_conflicts;
+mod claim_effects;
 mod claim_rounds;
 mod claim_table;
 mod claims;
