@@ -35,6 +35,9 @@ const ELSEWHERE: &[&str] = &[
     "ui",
 ];
 
+/// Verbs that the last release lacks.
+const UNRELEASED: &[&str] = &["endpoint drain", "endpoint undrain"];
+
 /// A host whose commands come from another version than its daemon, and two more such hosts.
 struct Talk {
     host: Host,
@@ -166,8 +169,6 @@ impl Talk {
         std::fs::write(&manifest, "[networks.plain]").unwrap();
         self.run("apply", &format!("-f {}", manifest.path().display()));
         self.run("report", "--output /dev/null");
-        self.run("endpoint drain", "two --drain 0 --force");
-        self.run("endpoint undrain", "two");
         self.run("node drain", "--drain 0");
         self.run("node update", "--availability active");
         assert!(self.run("events", "").contains("two"), "an event of the other host");
@@ -227,7 +228,7 @@ fn every_verb_works(command_line: &Path, daemon: &Path) {
     talk.members();
     let mut all = BTreeSet::new();
     verbs(&vxmesh::cli::Cli::command(), "", &mut all);
-    let unused = all.iter().filter(|verb| !talk.used.contains(*verb));
+    let unused = all.iter().filter(|verb| !talk.used.contains(*verb) && !UNRELEASED.contains(&verb.as_str()));
     let unused: Vec<_> = unused.filter(|verb| !ELSEWHERE.contains(&verb.as_str())).collect();
     assert!(unused.is_empty(), "use these here, too: {unused:?}");
 }
