@@ -86,6 +86,10 @@ impl DatabaseModel {
         self.node(host)?.tables.endpoints_here().find(|it| Some(it.id) != self.hosts[host].client).cloned()
     }
 
+    fn is_starting(&self, host: usize) -> bool {
+        self.hosts[host].container == Container::Running && self.database(host).is_none()
+    }
+
     fn step(&mut self) {
         let host = self.world.dice.below(HOSTS);
         match self.world.dice.below(12) {
@@ -123,7 +127,9 @@ impl DatabaseModel {
             return;
         }
         // Docker stops no container in the middle of its start.
-        while self.hosts[host].container == Container::Running && self.database(host).is_none() {
+        let end = self.world.now + SETTLING_TIME;
+        while self.is_starting(host) {
+            assert!(self.world.now < end, "the container of {host} does not start: {}", self.log.join("; "));
             self.run(TICK);
         }
 
@@ -193,6 +199,11 @@ impl DatabaseModel {
                     node.show_nodes(now);
                     node.update_reachability(now, &BTreeSet::new());
                 });
+                // A user whose start was refused tries again.
+                if self.is_starting(host) && self.world.jobs.is_idle() {
+                    self.log.push(format!("up {host} again"));
+                    self.world.command(host, Command::Attach(self.network, None));
+                }
                 self.describe(host);
                 self.hold_round(host);
                 self.check();
