@@ -146,12 +146,13 @@ mod long {
         // dockerd describes no container before it has started all, which the further ones delay.
         let asking = "while true; do timeout 1 nslookup -type=a db; echo asked; done";
         b.0.run(&format!("docker update --restart always {}", b.db()));
-        b.0.run(&format!(
-            "docker run -d --restart always --stop-signal KILL --name client --network proxy busybox sh -c '{asking}'"
-        ));
-        let further = "docker run -d --restart always --stop-signal KILL --network proxy busybox sleep 999";
-        b.0.run(&format!("for _ in $(seq 12); do {further}; done"));
-        for _ in 0..3 {
+        let run = "docker run -d --restart always --stop-signal KILL --network proxy";
+        b.0.run(&format!("{run} --name client --env START_DELAY=12 busybox sh -c '{asking}'"));
+        b.0.run(&format!("for _ in $(seq 12); do {run} --env START_DELAY=15 busybox sleep 999; done"));
+        for is_slow in [false, false, true] {
+            if is_slow {
+                b.0.delay_starts();
+            }
             b.0.stop_docker();
             b.0.start_docker();
             b.0.wait_problem("container_stands_by", &[&b.db()]);

@@ -36,6 +36,7 @@ use vxmesh_datapath::wire::mac::Mac;
 pub use self::gateway::HostPortRequest;
 use crate::api;
 use crate::daemon::Control;
+use crate::daemon::components::dns::Intercepted;
 pub(crate) use crate::daemon::components::edge::PublishedSocket;
 use crate::daemon::shared::state::random;
 use crate::host::error::Error;
@@ -44,7 +45,7 @@ use crate::host::sandbox::interface::{OpenedTap, one_per_family, open_tap, own_l
 use crate::host::sandbox::netns::{self, Namespace};
 use crate::host::storage::store::{ENGINE_NETWORK_SETTINGS, ENGINE_NETWORKS};
 
-/// How long an engine may take to configure an interface.
+/// How long an engine may take to configure an interface that it has moved into a container.
 const ENGINE_SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -373,16 +374,16 @@ impl Control {
     /// interface's final name. Blocks; a timeout is no error.
     pub(crate) fn note_interface(&self, id: &Id) -> Result<(), Error> {
         let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
-        let until = Instant::now() + ENGINE_SETUP_TIMEOUT;
 
         // The container's process may start before its DNS is set up below. If even its first query must get to
         // us, this guard holds the queries back meanwhile.
-        let _held_queries = self.container_dns.intercept(*id, &attachment, until);
+        let _held_queries = self.await_move(id, &attachment)?;
 
-        let Some(namespace) = self.await_move(&attachment, until) else { return Ok(()) };
+        let namespace = netns::of(&attachment).ok().flatten();
+        let Some(namespace) = namespace.filter(|found| found.id() != self.own.id()) else { return Ok(()) };
         self.record_namespace(id, namespace.id());
 
-        match self.set_up_dns_and_routes(&namespace, &endpoint, &attachment, until)? {
+        match self.set_up_dns_and_routes(&namespace, &endpoint, &attachment)? {
             Some(ifname) => self.store_interface(id, ifname),
             None => Ok(()),
         }
@@ -394,8 +395,8 @@ impl Control {
         self.lock().node.attachments.get(id).is_some_and(|it| it.engine && it.namespace == self.own.id())
     }
 
-    /// As [`Control::note_interface`], for a container that already runs, so it waits for nothing. Docker before 28
-    /// mounts the volumes between Join and the interface's move, which can take any time. Blocks.
+    /// As [`Control::note_interface`], for a container that already runs, so it waits for nothing. That is needed if
+    /// the daemon was restarted between Join and the interface's move. Blocks.
     pub(crate) fn note_late_interface(&self, id: &Id) -> Result<(), Error> {
         let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
         let Some(namespace) = netns::of_engine(&attachment)?.filter(|found| found.id() != self.own.id()) else {
@@ -448,9 +449,9 @@ impl Control {
         namespace: &Namespace,
         endpoint: &EndpointRecord,
         attachment: &Attachment,
-        until: Instant,
     ) -> Result<Option<String>, Error> {
         let identity = namespace.id();
+        let until = Instant::now() + ENGINE_SETUP_TIMEOUT;
         let has_egress = self.lock().node.has_egress(endpoint);
 
         // The container's process may need both within milliseconds, so a second thread sets up DNS. If none can be
@@ -475,17 +476,24 @@ impl Control {
         }
     }
 
-    /// Waits until the engine has moved an interface from the host into a container.
-    fn await_move(&self, attachment: &Attachment, until: Instant) -> Option<Namespace> {
-        let waited = self.own.run(|| {
-            while if_nametoindex(attachment.ifname.as_str()).is_ok() && Instant::now() < until {
-                thread::sleep(ENGINE_POLL_INTERVAL);
+    /// Waits until an interface has left the host, because its engine has moved it into a container or detached it.
+    /// That can take any time: Docker before 28 mounts the volumes first, and at its own start all containers at once.
+    fn await_move(&self, id: &Id, attachment: &Attachment) -> Result<Option<Intercepted<'_>>, Error> {
+        let began = Instant::now();
+        let keep_waiting = || {
+            let is_on_host = if_nametoindex(attachment.ifname.as_str()).is_ok();
+            if is_on_host {
+                // An engine that has died must not cost a thousand polls a second until it is back.
+                thread::sleep(ENGINE_POLL_INTERVAL.max(began.elapsed() / 10_000));
             }
-            Ok(())
-        });
-        waited.ok()?;
+            is_on_host
+        };
 
-        netns::of(attachment).ok().flatten().filter(|namespace| namespace.id() != self.own.id())
+        self.own.run(|| {
+            let held_queries = self.container_dns.intercept(*id, attachment, &keep_waiting);
+            while keep_waiting() {}
+            Ok(held_queries)
+        })
     }
 
     /// Stores the name that the engine has given an interface.

@@ -8,18 +8,6 @@ use crate::swarm::{Swarm, eventually};
 
 const CROWD_SIZE: usize = 150;
 
-/// Stands in for runc, and delays the containers with the variable `STARTS_LATE`. Before Docker 28, that is between
-/// Join and the move of the interface, as for a slow volume. The daemon waits 10 s for that move.
-const SLOW_RUNC: &str = r#"
-cat >/run/bin/slow <<END
-#!/bin/sh
-case " \$* " in *" create "*) grep -qs STARTS_LATE config.json && touch /run/late-\$\$ && sleep 15 ;; esac
-exec $(command -v runc) "\$@"
-END
-chmod +x /run/bin/slow
-mv /run/bin/slow /run/bin/runc
-"#;
-
 fn cluster(underlay: &Underlay) -> [Host; 2] {
     let [a, b] = [1, 2].map(|number| Host::start(underlay, number));
     [&a, &b].into_iter().for_each(Host::start_vxmesh);
@@ -39,11 +27,11 @@ fn a_crowd_of_containers_that_start_at_once_all_get_their_names() {
     eventually(other, "docker network inspect shop");
     other.run("docker run --detach --name db --network shop busybox web");
     eventually(host, "docker network inspect shop");
-    host.run(SLOW_RUNC);
+    host.delay_starts();
 
     let names = Vec::from_iter((0..CROWD_SIZE).map(|number| format!("app{number}")));
     for (number, name) in names.iter().enumerate() {
-        let delay = if number % 4 == 0 { "--env STARTS_LATE=1" } else { "" };
+        let delay = if number % 4 == 0 { "--env START_DELAY=15" } else { "" };
         host.run(&format!("docker create --name {name} --network shop {delay} busybox sleep 9999"));
     }
     host.run(&format!("echo {} | xargs -n 1 -P {CROWD_SIZE} docker start", names.join(" ")));
@@ -56,6 +44,27 @@ fn a_crowd_of_containers_that_start_at_once_all_get_their_names() {
     eventually(host, "vxmesh status --check");
     let log = host.run("cat /var/log/vxmesh.log");
     assert!(!log.contains("container_incomplete") && !log.contains("container_unreadable"), "{log}");
+}
+
+#[test]
+#[ignore = "tests/long runs it"]
+fn a_container_gets_its_names_if_the_daemon_restarts_during_its_start() {
+    need!(engines::can_run());
+    let [other, host] = &cluster(&Underlay::new());
+    need!(runs(host, Docker::Oldest));
+    other.run("vxmesh network create shop");
+    eventually(other, "docker network inspect shop");
+    other.run("docker run --detach --name db --network shop busybox web");
+    eventually(host, "docker network inspect shop");
+    host.delay_starts();
+
+    host.run("docker run --detach --name app --network shop --env START_DELAY=10 busybox web >/run/started 2>&1 &");
+    eventually(host, "ls /run/late-*");
+    host.kill_vxmesh();
+    host.start_vxmesh();
+
+    eventually(host, "docker exec app ping -c 1 -w 2 db");
+    eventually(other, "docker exec db ping -c 1 -w 2 app");
 }
 
 /// The steps are those of docs/engines/reverse-proxy.md.

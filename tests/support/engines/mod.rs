@@ -117,6 +117,19 @@ for program in $PROGRAMS; do
 done
 "#;
 
+/// Stands in for runc, and leaves a file /run/late-PID for each container that it delays.
+const SLOW_RUNC: &str = r#"
+cat >/run/bin/slow <<END
+#!/bin/sh
+case " \$* " in *" create "*)
+    delay=\$(grep -os 'START_DELAY=[0-9]*' config.json) && touch /run/late-\$\$ && sleep \${delay#*=} ;;
+esac
+exec $(command -v runc) "\$@"
+END
+chmod +x /run/bin/slow
+mv /run/bin/slow /run/bin/runc
+"#;
+
 /// Prints the state of a host, to explain a failed test.
 const STATE: &str = r#"
 set +e
@@ -290,6 +303,12 @@ impl Host {
     pub fn compile_without_netfilter(&self, options: &str) {
         fs::write(self.file("/run/without_netfilter.c"), include_str!("without_netfilter.c")).unwrap();
         self.run(&format!("cc {options} -o /run/without-netfilter /run/without_netfilter.c"));
+    }
+
+    /// From now on, the variable `START_DELAY` delays a container's start by that many seconds. Before Docker 28, that
+    /// is between Join and the move of the interface, as for a slow volume.
+    pub fn delay_starts(&self) {
+        self.run(SLOW_RUNC);
     }
 
     /// Connects a further interface to the hosts' network. `address` has a prefix length.

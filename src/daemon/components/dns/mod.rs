@@ -6,8 +6,6 @@ pub(in crate::daemon) mod gateway;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::thread;
-use std::time::{Duration, Instant};
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
@@ -18,8 +16,6 @@ use crate::host::dns::{DnsServer, GatewayResolvConfs, NetworkGateways, SandboxDn
 use crate::host::error::Error;
 use crate::host::sandbox::interface::one_per_family;
 use crate::host::sandbox::netns;
-
-const SANDBOX_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A sandbox whose queries wait for us. If it is not served when this is dropped, its engine gets them back.
 pub(in crate::daemon) struct Intercepted<'a> {
@@ -111,23 +107,25 @@ impl ContainerDns {
     /// Under rules about names, without NAT or beside a standby, waits for an engine's new sandbox, and takes its
     /// queries. The engine asks no plug-in between the interface's move and the start of the container's process, and
     /// [`ContainerDns::serve`] would be too late for the first query. But before the move, the engine spends some time
-    /// on its own firewall rules.
+    /// on its own firewall rules. `keep_waiting` pauses between two looks, and ends the wait by returning false.
     pub(in crate::daemon) fn intercept(
         &self,
         endpoint: Id,
         attachment: &Attachment,
-        until: Instant,
+        keep_waiting: &dyn Fn() -> bool,
     ) -> Option<Intercepted<'_>> {
         let DaemonShared { dns, own, runtime, .. } = &*self.shared;
         // Labels that are still unknown may have such rules.
         let is_needed =
             attachment.labels == EngineLabels::Awaited || self.shared.lock().node.is_beside_standby(&endpoint);
-        while (is_needed || dns.needs_first_query(endpoint)) && Instant::now() < until {
+        while is_needed || dns.needs_first_query(endpoint) {
             if let Some(namespace) = netns::of_engine(attachment).ok()?.filter(|found| found.id() != own.id()) {
                 dns.intercept(runtime, &namespace);
                 return Some(Intercepted { dns, sandbox: attachment.sandbox.clone(), identity: namespace.id() });
             }
-            thread::sleep(SANDBOX_POLL_INTERVAL);
+            if !keep_waiting() {
+                break;
+            }
         }
         None
     }

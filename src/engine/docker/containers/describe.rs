@@ -53,7 +53,7 @@ impl DockerDriver {
         outcome
     }
 
-    /// Gives a running container our DNS and routes, if its interface arrived after Join had stopped waiting for it.
+    /// Gives a running container our DNS and routes, if the daemon has not seen its interface arrive.
     pub(crate) async fn complete_late_interface(&self, endpoint: Id) -> Result<(), Error> {
         if !self.control.lacks_namespace(&endpoint) {
             return Ok(());
