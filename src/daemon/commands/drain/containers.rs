@@ -11,7 +11,7 @@ use vxmesh_controlplane::tables::{EndpointRecord, Id, check_list_lengths, listed
 use vxmesh_datapath::core::release::Release;
 
 use super::replicas::ReplicaSurvey;
-use super::wait::{AVAILABILITY_POLL_INTERVAL, AVAILABILITY_TIMEOUT, ClientWait, DrainedEndpoint, container_timeout};
+use super::wait::{ClientWait, DrainedEndpoint, container_timeout, wait_for_gossip};
 use crate::api;
 use crate::daemon::Control;
 use crate::daemon::components::drain::DRAIN_POLL_INTERVAL;
@@ -155,18 +155,8 @@ impl Control {
             }
         }
 
-        let deadline = Instant::now() + AVAILABILITY_TIMEOUT;
-        while let Some(late) = self.first_with_drain(containers, !drained) {
-            if Instant::now() >= deadline {
-                return Err(Error::Failed(format!(
-                    "the host of container {} has made the change, but this host has not received it yet: check \
-                     `vxmesh status` and try again",
-                    late.name
-                )));
-            }
-            sleep(AVAILABILITY_POLL_INTERVAL).await;
-        }
-        Ok(())
+        let find_late = || self.first_with_drain(containers, !drained).map(|late| format!("container {}", late.name));
+        wait_for_gossip(find_late).await
     }
 
     /// Drains endpoints of this host, or ends that. Waits for the disk.

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
 
-use super::wait::{AVAILABILITY_POLL_INTERVAL, AVAILABILITY_TIMEOUT, ClientWait, DrainedEndpoint, container_timeout};
+use super::wait::{ClientWait, DrainedEndpoint, container_timeout, wait_for_gossip};
 use crate::api;
 use crate::daemon::Control;
 use crate::daemon::cluster::verbs::find_node;
@@ -124,16 +124,8 @@ impl Control {
             false => self.runtime.block_on(self.query_peer::<()>(&node, &PeerQuery::SetDrained { drained }))?,
         }
 
-        let deadline = Instant::now() + AVAILABILITY_TIMEOUT;
-        while self.lock().node.is_drained(node) != drained {
-            if Instant::now() >= deadline {
-                return Err(Error::Failed(format!(
-                    "host {reference} changed its availability, but this host has not received the update yet: check \
-                     `vxmesh status` and try again"
-                )));
-            }
-            std::thread::sleep(AVAILABILITY_POLL_INTERVAL);
-        }
+        let find_late = || (self.lock().node.is_drained(node) != drained).then(|| format!("host {reference}"));
+        self.runtime.block_on(wait_for_gossip(find_late))?;
         Ok(node)
     }
 }

@@ -25,8 +25,8 @@ use crate::host::error::Error;
 use crate::host::thread_pools::blocking;
 
 /// How long gossip may take to bring the news of a drain. A lost datagram is made up for by the next sync.
-pub(super) const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(15);
-pub(super) const AVAILABILITY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(15);
+const GOSSIP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long hosts have to answer a round of queries, and to reset their flows after the last drain timeout.
 const DRAIN_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Even with a timeout of 0, hosts have this long to hear of the drain. Until then, they count as busy.
@@ -85,6 +85,22 @@ struct DrainProgress {
 /// The drain timeout of a container where no service's applies.
 pub(super) fn container_timeout(seconds: Option<u32>) -> Duration {
     Duration::from_secs(seconds.unwrap_or(DEFAULT_CONTAINER_DRAIN_SECONDS).into())
+}
+
+/// Waits until this host has heard of a drain, or of its end. `find_late` names a host or a container, with its kind,
+/// whose news is still missing.
+pub(super) async fn wait_for_gossip(find_late: impl Fn() -> Option<String>) -> Result<(), Error> {
+    let deadline = Instant::now() + GOSSIP_TIMEOUT;
+    while let Some(late) = find_late() {
+        if Instant::now() >= deadline {
+            return Err(Error::Failed(format!(
+                "{late} changed its availability, but this host has not received the update yet: check \
+                 `vxmesh status` and try again"
+            )));
+        }
+        sleep(GOSSIP_POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 impl ClientWait {
