@@ -82,8 +82,11 @@ impl DatabaseModel {
         self.world.hosts[host].node.as_ref()
     }
 
+    /// The tables also have an endpoint whose attach is still under way. Its container does not run yet.
     fn database(&self, host: usize) -> Option<EndpointRecord> {
-        self.node(host)?.tables.endpoints_here().find(|it| Some(it.id) != self.hosts[host].client).cloned()
+        let node = self.node(host)?;
+        let mut attached = node.machine.endpoints_at(node.machine.me()).map(|(_, _, id, _)| id);
+        node.tables.get_endpoint(&attached.find(|id| Some(*id) != self.hosts[host].client)?).cloned()
     }
 
     fn is_starting(&self, host: usize) -> bool {
@@ -199,11 +202,6 @@ impl DatabaseModel {
                     node.show_nodes(now);
                     node.update_reachability(now, &BTreeSet::new());
                 });
-                // A user whose start was refused tries again.
-                if self.is_starting(host) && self.world.jobs.is_idle() {
-                    self.log.push(format!("up {host} again"));
-                    self.world.command(host, Command::Attach(self.network, None));
-                }
                 self.describe(host);
                 self.hold_round(host);
                 self.check();
