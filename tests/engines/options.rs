@@ -134,33 +134,6 @@ fn networks_keep_their_options_and_outlive_the_pruning_of_other_hosts() {
     eventually(&b, "docker network inspect six");
 }
 
-#[test]
-fn options_of_swarms_networks_work_or_are_refused_by_name() {
-    need!(engines::can_run());
-    let Swarm { underlay, a, b } = Swarm::start();
-    let create = "network create --attachable -d vxmesh:swarm";
-    let vni = "--opt com.docker.network.driver.overlay.vxlanid_list=4200";
-    a.run(&format!("docker {create} {vni} one"));
-    eventually(&a, "vxmesh network inspect one | grep -w 4200");
-    a.run(&format!("docker {create} {vni} --opt com.docker.network.driver.mtu=9000 two"));
-    assert_eq!(a.run("docker run --rm --network two busybox cat /sys/class/net/eth0/mtu"), "1450");
-    // A worker's dockerd forgets networks without containers, and then misses a container's first one.
-    b.run(&web("resident", "--network one"));
-    b.run("docker network connect two resident");
-    moves_with_its_port(&underlay, &b);
-
-    let context = format!("docker -H unix:///run/vxmesh/docker.sock {create}");
-    a.refuses(&format!("{context} --opt encrypt typo"), "unknown option \"encrypt\"");
-    let router = "--subnet 10.70.0.0/24 --aux-address router=10.70.0.2";
-    a.refuses(&format!("{context} {router} routed"), "specify an --ip-range");
-    a.refuses(&format!("{context} --ipv6 --subnet fd00:6::/64 six"), "without --ipv6");
-    a.run(&format!("docker {create} --opt encrypt typo"));
-    b.refuses("docker run --rm --network typo busybox true", "unknown option \"encrypt\"");
-    a.wait_problem("swarm_network_refused", &["network typo "]);
-
-    stops_by_its_own_signal(&a);
-}
-
 /// `web` ignores SIGWINCH, and goes on answering if it is asked.
 fn stops_by_its_own_signal(host: &Host) {
     let place = "--network one --constraint node.role==manager --replicas 2";
@@ -197,4 +170,36 @@ fn dockerd_keeps_its_socket_and_finds_no_dead_one() {
     host.kill_vxmesh();
     // A root helper may remove the socket of a daemon that was killed.
     host.run(&format!("test -S {plugin} -o -n \"$VXMESH_USER\"; vxmesh uninstall docker; test ! -e {plugin}"));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn options_of_swarms_networks_work_or_are_refused_by_name() {
+        need!(engines::can_run());
+        let Swarm { underlay, a, b } = Swarm::start();
+        let create = "network create --attachable -d vxmesh:swarm";
+        let vni = "--opt com.docker.network.driver.overlay.vxlanid_list=4200";
+        a.run(&format!("docker {create} {vni} one"));
+        eventually(&a, "vxmesh network inspect one | grep -w 4200");
+        a.run(&format!("docker {create} {vni} --opt com.docker.network.driver.mtu=9000 two"));
+        assert_eq!(a.run("docker run --rm --network two busybox cat /sys/class/net/eth0/mtu"), "1450");
+        // A worker's dockerd forgets networks without containers, and then misses a container's first one.
+        b.run(&web("resident", "--network one"));
+        b.run("docker network connect two resident");
+        moves_with_its_port(&underlay, &b);
+
+        let context = format!("docker -H unix:///run/vxmesh/docker.sock {create}");
+        a.refuses(&format!("{context} --opt encrypt typo"), "unknown option \"encrypt\"");
+        let router = "--subnet 10.70.0.0/24 --aux-address router=10.70.0.2";
+        a.refuses(&format!("{context} {router} routed"), "specify an --ip-range");
+        a.refuses(&format!("{context} --ipv6 --subnet fd00:6::/64 six"), "without --ipv6");
+        a.run(&format!("docker {create} --opt encrypt typo"));
+        b.refuses("docker run --rm --network typo busybox true", "unknown option \"encrypt\"");
+        a.wait_problem("swarm_network_refused", &["network typo "]);
+
+        stops_by_its_own_signal(&a);
+    }
 }

@@ -113,98 +113,6 @@ fn servers(host: &Host, network: &str, name: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_tutorial_runs_as_typed() {
-    need!(engines::can_run());
-    let swarm = Swarm::start();
-    let (a, b) = (&swarm.a, &swarm.b);
-    a.run("docker network create -d vxmesh:swarm --attachable my-net");
-    let subnet = "--subnet 10.77.0.0/24 --gateway 10.77.0.9 --label team=blue";
-    a.run(&format!("docker network create -d vxmesh:swarm --attachable {subnet} other"));
-    a.run("docker network create -d vxmesh:swarm --attachable --internal inner");
-    a.run("docker network create -d vxmesh:swarm --attachable --opt encrypted secret");
-
-    // Containers find each other by name on every kind of network.
-    for network in ["my-net", "other", "inner", "secret"] {
-        let name = format!("on-{network}");
-        b.run(&format!("docker run -d --name {name} --network {network} busybox web"));
-        assert_eq!(servers(a, network, &name).len(), 1, "{network}");
-    }
-    let out = "docker run --rm --network inner busybox ping -c 1 -w 1 192.0.2.254";
-    assert!(!a.try_run(out).status.success(), "an internal network leads out");
-    let shown = a.run("vxmesh network inspect other");
-    for part in ["10.77.0.0/24", "10.77.0.9", "\"team\": \"blue\""] {
-        assert!(shown.contains(part), "no {part} in {shown}");
-    }
-    eventually(a, "vxmesh network inspect secret | grep encrypted");
-    a.run("docker network create -d vxmesh:swarm --attachable --ipv6 --subnet fd00:6::/64 six");
-    // Since Docker 28.5, Swarm itself fails at the subnet, before it asks a driver.
-    let is_asked = a.run("docker version --format '{{.Server.Version}}'").as_str() < "28.5";
-    let why = if is_asked { "create the network without --ipv6" } else { "attaching to network failed" };
-    a.refuses("docker run --network six busybox true", why);
-
-    // Services: a virtual IP or several addresses, and ports on every host.
-    let create = "docker service create --detach --no-resolve-image --network my-net";
-    [a, b].into_iter().for_each(Host::add_servers);
-    a.run(&format!("{create} --name web --replicas 3 --publish 8080:80 nginx"));
-    a.run(&format!("{create} --name rr --replicas 2 --endpoint-mode dnsrr busybox web"));
-    swarm.serves(8080, 3);
-    for host in [a, b] {
-        wait_until("three servers behind one name", || servers(host, "my-net", "web").len() == 3);
-    }
-    eventually(a, "docker run --rm --network my-net busybox nslookup rr | grep -c ^Name | grep 2");
-    let update = "docker service update --detach";
-    a.run(&format!("{update} --publish-add 5353:53/udp --publish-add 8081:80 web"));
-    swarm.serves(8081, 3);
-    a.run(&format!("{update} --network-add other web"));
-    wait_until("the service is on a second network", || servers(b, "other", "web").len() == 3);
-
-    // No request is lost while containers are replaced, added and removed.
-    swarm.serves(8080, 3);
-    let load = Load::start(swarm.underlay.namespace(), &format!("{}:8080", a.address()), 50);
-    // The new servers refuse connections at first.
-    let slow = r#"--args 'sh -c "sleep 0.5; exec serve"'"#;
-    a.run(&format!("docker service update --no-resolve-image --image nginx:new {slow} web"));
-    a.run("docker service scale --detach web=5");
-    // Each container is a backend on both networks.
-    eventually(a, "vxmesh service ls | grep ' web  *10/10 '");
-    a.run("docker service scale --detach web=1");
-    eventually(a, "vxmesh service ls | grep ' web  *2/2 '");
-    let (lost, answered): (Vec<_>, Vec<_>) = load.end().partition(|r| r.lost.is_some());
-    assert!(answered.len() > 100 && lost.is_empty(), "{} answers; lost: {lost:?}", answered.len());
-    swarm.serves(8080, 1);
-}
-
-#[test]
-fn containers_come_back_with_their_network() {
-    need!(engines::can_run());
-    let underlay = Underlay::new();
-    let hosts = installed(&underlay);
-    form_for_restarts(&hosts);
-    let [a, mut b] = hosts;
-    a.run("docker network create -d vxmesh:swarm --attachable my-net");
-    b.run("docker run -d --restart always --name old --network my-net busybox web");
-    let create = "docker service create --detach --no-resolve-image --network my-net";
-    a.run(&format!("{create} --name each --mode global busybox web"));
-    let are_back = |what: &str| {
-        wait_until(&format!("a container is back after {what}"), || {
-            a.try_run("docker run --rm --network my-net busybox get old | grep .").status.success()
-        });
-        wait_until(&format!("a service is back after {what}"), || servers(&a, "my-net", "each").len() == 2);
-    };
-    are_back("its start");
-    b.kill_vxmesh();
-    b.start_vxmesh();
-    are_back("the daemon's death");
-    b.stop_docker();
-    b.start_docker();
-    are_back("a restart of dockerd");
-    b.reboot();
-    b.start_vxmesh();
-    b.start_docker();
-    are_back("a reboot");
-}
-
-#[test]
 fn stacks_run_as_written() {
     need!(engines::can_run());
     let swarm = Swarm::start();
@@ -275,5 +183,103 @@ fn ports_of_single_hosts_are_shown(Swarm { underlay, a, b }: &Swarm) {
             let ask = format!("curl -s --max-time 2 http://{}:{port} || true", host.address());
             wait_until(&ask, || underlay.run(&ask).starts_with(&id));
         }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn a_tutorial_runs_as_typed() {
+        need!(engines::can_run());
+        let swarm = Swarm::start();
+        let (a, b) = (&swarm.a, &swarm.b);
+        a.run("docker network create -d vxmesh:swarm --attachable my-net");
+        let subnet = "--subnet 10.77.0.0/24 --gateway 10.77.0.9 --label team=blue";
+        a.run(&format!("docker network create -d vxmesh:swarm --attachable {subnet} other"));
+        a.run("docker network create -d vxmesh:swarm --attachable --internal inner");
+        a.run("docker network create -d vxmesh:swarm --attachable --opt encrypted secret");
+
+        // Containers find each other by name on every kind of network.
+        for network in ["my-net", "other", "inner", "secret"] {
+            let name = format!("on-{network}");
+            b.run(&format!("docker run -d --name {name} --network {network} busybox web"));
+            assert_eq!(servers(a, network, &name).len(), 1, "{network}");
+        }
+        let out = "docker run --rm --network inner busybox ping -c 1 -w 1 192.0.2.254";
+        assert!(!a.try_run(out).status.success(), "an internal network leads out");
+        let shown = a.run("vxmesh network inspect other");
+        for part in ["10.77.0.0/24", "10.77.0.9", "\"team\": \"blue\""] {
+            assert!(shown.contains(part), "no {part} in {shown}");
+        }
+        eventually(a, "vxmesh network inspect secret | grep encrypted");
+        a.run("docker network create -d vxmesh:swarm --attachable --ipv6 --subnet fd00:6::/64 six");
+        // Since Docker 28.5, Swarm itself fails at the subnet, before it asks a driver.
+        let is_asked = a.run("docker version --format '{{.Server.Version}}'").as_str() < "28.5";
+        let why = if is_asked { "create the network without --ipv6" } else { "attaching to network failed" };
+        a.refuses("docker run --network six busybox true", why);
+
+        // Services: a virtual IP or several addresses, and ports on every host.
+        let create = "docker service create --detach --no-resolve-image --network my-net";
+        [a, b].into_iter().for_each(Host::add_servers);
+        a.run(&format!("{create} --name web --replicas 3 --publish 8080:80 nginx"));
+        a.run(&format!("{create} --name rr --replicas 2 --endpoint-mode dnsrr busybox web"));
+        swarm.serves(8080, 3);
+        for host in [a, b] {
+            wait_until("three servers behind one name", || servers(host, "my-net", "web").len() == 3);
+        }
+        eventually(a, "docker run --rm --network my-net busybox nslookup rr | grep -c ^Name | grep 2");
+        // Without `--detach`: Swarm replaces the tasks one by one, which on a busy machine outlasts a single wait.
+        a.run("docker service update --publish-add 5353:53/udp --publish-add 8081:80 web");
+        swarm.serves(8081, 3);
+        a.run("docker service update --network-add other web");
+        wait_until("the service is on a second network", || servers(b, "other", "web").len() == 3);
+
+        // No request is lost while containers are replaced, added and removed.
+        swarm.serves(8080, 3);
+        let load = Load::start(swarm.underlay.namespace(), &format!("{}:8080", a.address()), 50);
+        // The new servers refuse connections at first.
+        let slow = r#"--args 'sh -c "sleep 0.5; exec serve"'"#;
+        a.run(&format!("docker service update --no-resolve-image --image nginx:new {slow} web"));
+        a.run("docker service scale --detach web=5");
+        // Each container is a backend on both networks.
+        eventually(a, "vxmesh service ls | grep ' web  *10/10 '");
+        a.run("docker service scale --detach web=1");
+        eventually(a, "vxmesh service ls | grep ' web  *2/2 '");
+        let (lost, answered): (Vec<_>, Vec<_>) = load.end().partition(|r| r.lost.is_some());
+        assert!(answered.len() > 100 && lost.is_empty(), "{} answers; lost: {lost:?}", answered.len());
+        swarm.serves(8080, 1);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn containers_come_back_with_their_network() {
+        need!(engines::can_run());
+        let underlay = Underlay::new();
+        let hosts = installed(&underlay);
+        form_for_restarts(&hosts);
+        let [a, mut b] = hosts;
+        a.run("docker network create -d vxmesh:swarm --attachable my-net");
+        b.run("docker run -d --restart always --name old --network my-net busybox web");
+        let create = "docker service create --detach --no-resolve-image --network my-net";
+        a.run(&format!("{create} --name each --mode global busybox web"));
+        let are_back = |what: &str| {
+            wait_until(&format!("a container is back after {what}"), || {
+                a.try_run("docker run --rm --network my-net busybox get old | grep .").status.success()
+            });
+            wait_until(&format!("a service is back after {what}"), || servers(&a, "my-net", "each").len() == 2);
+        };
+        are_back("its start");
+        b.kill_vxmesh();
+        b.start_vxmesh();
+        are_back("the daemon's death");
+        b.stop_docker();
+        b.start_docker();
+        are_back("a restart of dockerd");
+        b.reboot();
+        b.start_vxmesh();
+        b.start_docker();
+        are_back("a reboot");
     }
 }

@@ -7,36 +7,6 @@ const CONTEXT: &str = "docker --context vxmesh";
 const CREATE_SERVICE: &str = "service create --detach --no-resolve-image";
 const SOCKET_MOUNT: &str = "--mount type=bind,source=/var/run/docker.sock,target=/var/run/docker.sock";
 
-#[test]
-fn networks_without_swarm_are_looked_after_in_a_swarm() {
-    need!(engines::can_run());
-    let underlay = Underlay::new();
-    let [a, b] = &[1, 2].map(|number| Host::start(&underlay, number));
-    [a, b].into_iter().for_each(Host::start_vxmesh);
-    b.run(&engines::invitation(&a.run("vxmesh install docker --overlay")));
-
-    let create_network = format!("{CONTEXT} network create -d overlay --attachable my-net");
-    let create_service = format!("{CONTEXT} {CREATE_SERVICE} --name web --mode global --network my-net busybox web");
-    a.run(&create_network);
-    eventually(b, "docker network inspect my-net");
-    a.refuses(&create_service, "`docker swarm init`");
-
-    a.run(&format!("docker swarm init --advertise-addr {}", a.address()));
-    b.run(&a.run("docker swarm join-token worker | grep docker"));
-    a.refuses(&create_service, "`vxmesh network rm my-net`");
-
-    a.run("vxmesh network rm my-net");
-    for host in [a, b] {
-        eventually(host, "! docker network inspect my-net");
-    }
-    a.run(&create_network);
-    a.run(&create_service);
-    eventually(b, "docker ps | grep web");
-
-    a_compose_network_has_its_name_and_its_rules(a, b);
-    a_late_offer_brings_no_removed_network_back(a, b);
-}
-
 fn a_compose_network_has_its_name_and_its_rules(a: &Host, b: &Host) {
     a.run("docker network create -d vxmesh --ipam-driver vxmesh shop_default");
     eventually(b, "docker network inspect shop_default");
@@ -104,4 +74,40 @@ fn a_service_on_dockers_overlay_stays_untouched(host: &Host) {
     eventually(host, &format!("{CONTEXT} service scale --detach front=0"));
 
     assert_eq!(host.api("/services/front")["Spec"], before);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn networks_without_swarm_are_looked_after_in_a_swarm() {
+        need!(engines::can_run());
+        let underlay = Underlay::new();
+        let [a, b] = &[1, 2].map(|number| Host::start(&underlay, number));
+        [a, b].into_iter().for_each(Host::start_vxmesh);
+        b.run(&engines::invitation(&a.run("vxmesh install docker --overlay")));
+
+        let create_network = format!("{CONTEXT} network create -d overlay --attachable my-net");
+        let create_service =
+            format!("{CONTEXT} {CREATE_SERVICE} --name web --mode global --network my-net busybox web");
+        a.run(&create_network);
+        eventually(b, "docker network inspect my-net");
+        a.refuses(&create_service, "`docker swarm init`");
+
+        a.run(&format!("docker swarm init --advertise-addr {}", a.address()));
+        b.run(&a.run("docker swarm join-token worker | grep docker"));
+        a.refuses(&create_service, "`vxmesh network rm my-net`");
+
+        a.run("vxmesh network rm my-net");
+        for host in [a, b] {
+            eventually(host, "! docker network inspect my-net");
+        }
+        a.run(&create_network);
+        a.run(&create_service);
+        eventually(b, "docker ps | grep web");
+
+        a_compose_network_has_its_name_and_its_rules(a, b);
+        a_late_offer_brings_no_removed_network_back(a, b);
+    }
 }

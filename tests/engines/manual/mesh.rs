@@ -14,7 +14,7 @@ const PROTOCOLS: [(&str, bool, bool); 6] = [
     ("-p 53:53/udp", false, true),
 ];
 
-pub(crate) fn page(site: &Site<2>) {
+pub(super) fn page(site: &Site<2>) {
     swarm::form(&site.hosts);
     let create = match site.context {
         Context::Vxmesh => "docker service create",

@@ -1,11 +1,11 @@
 //! The commands of three pages of Docker's manual, word by word. The lists of what they must print
 //! are our own.
 //!
-//! The tests here use the context `vxmesh`. [`crate::long`] types the pages in the default context.
+//! Each page is typed in the context `vxmesh`, and in the default context.
 
-pub(crate) mod mesh;
-pub(crate) mod networks;
-pub(crate) mod overlay;
+mod mesh;
+mod networks;
+mod overlay;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -19,21 +19,21 @@ use support::wait_until;
 
 /// The Docker context in which a page is typed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Context {
+enum Context {
     Vxmesh,
     /// The user names the driver `vxmesh:swarm` where the page has `overlay`.
     Default,
 }
 
 /// Hosts with vxmesh and the pages' images. The hosts are in no swarm at first.
-pub(crate) struct Site<const N: usize> {
+struct Site<const N: usize> {
     context: Context,
     underlay: Underlay,
     hosts: [Host; N],
 }
 
 /// Types a page on new hosts.
-pub(crate) fn follow<const N: usize>(page: fn(&Site<N>), context: Context) {
+fn follow<const N: usize>(page: fn(&Site<N>), context: Context) {
     need!(engines::can_run());
     let underlay = Underlay::new();
     let hosts = swarm::installed(&underlay);
@@ -149,17 +149,42 @@ fn shows(host: &Host, command: &str, parts: &[&str]) {
     });
 }
 
-#[test]
-fn use_swarm_mode_routing_mesh() {
-    follow(mesh::page, Context::Vxmesh);
-}
+mod long {
+    use super::*;
 
-#[test]
-fn manage_swarm_service_networks() {
-    follow(networks::page, Context::Vxmesh);
-}
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn use_swarm_mode_routing_mesh() {
+        follow(mesh::page, Context::Vxmesh);
+    }
 
-#[test]
-fn networking_with_overlay_networks() {
-    follow(overlay::page, Context::Vxmesh);
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn manage_swarm_service_networks() {
+        follow(networks::page, Context::Vxmesh);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn networking_with_overlay_networks() {
+        follow(overlay::page, Context::Vxmesh);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn default_context_use_swarm_mode_routing_mesh() {
+        follow(mesh::page, Context::Default);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn default_context_manage_swarm_service_networks() {
+        follow(networks::page, Context::Default);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn default_context_networking_with_overlay_networks() {
+        follow(overlay::page, Context::Default);
+    }
 }

@@ -5,7 +5,7 @@ use crate::swarm::{self, eventually};
 
 const WEB: &str = "docker service create --replicas 3 --name my-web --network my-network nginx";
 
-pub(crate) fn page(site: &Site<2>) {
+pub(super) fn page(site: &Site<2>) {
     let a = &site.hosts[0];
     a.run("docker swarm init --default-addr-pool 10.20.0.0/16 --default-addr-pool-mask-length 26");
     swarm::join(&site.hosts);

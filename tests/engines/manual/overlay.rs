@@ -8,7 +8,7 @@ use crate::swarm::eventually;
 use support::engines::Host;
 use support::wait_until;
 
-pub(crate) fn page(site: &Site<3>) {
+pub(super) fn page(site: &Site<3>) {
     create_swarm(site);
     create_services(site);
     change_network(site);

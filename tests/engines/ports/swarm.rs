@@ -27,68 +27,6 @@ fn dig(host: &Host, container: &str, name: &str) -> Vec<String> {
     String::from_utf8_lossy(&said).lines().filter(|line| !line.starts_with(';')).map(str::to_owned).collect()
 }
 
-#[test]
-fn services_get_their_ports_and_names_and_no_others() {
-    need!(engines::can_run().and(support::tool("dig")));
-    let swarm = Swarm::start();
-    let (a, b) = (&swarm.a, &swarm.b);
-    a.run("vxmesh install docker --overlay");
-    a.run(&format!("{DOCKER} network create -d overlay --attachable --subnet 10.71.0.0/24 blue"));
-    // Docker's resolver prefers `vxmesh-ingress` to this one.
-    a.run(&format!("{DOCKER} network create -d overlay --internal --subnet 10.72.0.0/24 zoo"));
-    let lan = "--subnet 192.0.2.0/24 --gateway 192.0.2.254 --ip-range 192.0.2.64/28 -o parent=eth0";
-    a.run(&format!("docker network create --config-only {lan} lan-config"));
-    a.run("docker network create -d macvlan --scope swarm --config-from lan-config lan");
-
-    create(a, "blog", "-p 8081:80 busybox web");
-    create(a, "shop", "-p 8082:80 --network zoo busybox sh -c 'web 9000 & exec web'");
-    create(a, "hole", "-p 8083:80 --network blue --network lan busybox web");
-    create(a, "phone", "-p 8084:80 -p 10000-11999:10000-11999/udp --network blue busybox web");
-    create(a, "migrate", "--mode replicated-job --network blue busybox sleep 2");
-    create(a, "once", "--restart-condition on-failure --network blue busybox sleep 2");
-    let sick = "--health-cmd false --health-start-period 1h --health-interval 1h";
-    create(a, "galera", &format!("--replicas 2 --network name=blue,alias=peers {sick} busybox web"));
-
-    the_ingress_network_carries_published_ports_only(&swarm);
-
-    // The client is on the subnet of the container's macvlan.
-    answers(&swarm.underlay, b, 8083, "hole");
-
-    answers(&swarm.underlay, b, 8084, "phone");
-    eventually(b, "test $(ss -Hlun4 'sport >= 10000 and sport <= 11999' | wc -l) = 2000");
-
-    let peer = task(a, "galera");
-    for name in ["all.galera", "all.peers", "all.galera.blue"] {
-        wait_until(name, || dig(a, &peer, name).len() == 2);
-    }
-    assert_eq!(dig(a, &peer, "tasks.galera"), [""; 0]);
-    a.run("vxmesh service ls | grep ' galera  *0/2 '");
-
-    a.run("docker run -d --name private --network blue -p 127.0.0.1:5432:80 -p 5433:80 busybox web");
-    eventually(b, "vxmesh endpoint inspect private | grep 5432");
-    wait_until("the port is open on its host", || is_on_loopback(a, 5432));
-    assert!(!is_on_loopback(b, 5432));
-
-    a.run("docker service scale --detach blog=0");
-    eventually(a, "test $(docker service ps migrate once | grep -c 'Complete .*ago') = 2");
-    eventually(b, "! vxmesh endpoint ls | grep -e blog -e migrate -e once");
-    for host in [a, b] {
-        eventually(host, "vxmesh status --check");
-    }
-
-    // dockerd's own socket checks no label.
-    a.run(&format!("docker {CREATE} --name twin --network blue --label vxmesh.publish=8084:80 busybox web"));
-    a.run("docker service update --detach --label-add vxmesh.publish=80 galera");
-    a.wait_problem("swarm_service_fault", &["twin has ports that cannot be opened", "8084/tcp"]);
-    a.wait_problem("swarm_service_fault", &["galera", "no valid ports"]);
-    eventually(a, "docker exec private get twin | grep 10.71.0");
-
-    a_task_keeps_its_target_port_until_it_is_replaced(&swarm);
-    a_bound_port_stays_private(&swarm);
-    labels_choose_the_balancing(a);
-    a_second_swarm_is_named_and_harms_nothing(&swarm);
-}
-
 fn a_task_keeps_its_target_port_until_it_is_replaced(swarm: &Swarm) {
     let (a, b) = (&swarm.a, &swarm.b);
     let update =
@@ -206,4 +144,71 @@ fn the_ingress_network_carries_published_ports_only(swarm: &Swarm) {
     assert_eq!(a.run(&format!("docker exec {blog} sh -c '{calls}' 2>/dev/null")), "");
     // The calls were dropped, not merely slow.
     eventually(a, "vxmesh status --all | grep isolated");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn services_get_their_ports_and_names_and_no_others() {
+        need!(engines::can_run().and(support::tool("dig")));
+        let swarm = Swarm::start();
+        let (a, b) = (&swarm.a, &swarm.b);
+        a.run("vxmesh install docker --overlay");
+        a.run(&format!("{DOCKER} network create -d overlay --attachable --subnet 10.71.0.0/24 blue"));
+        // Docker's resolver prefers `vxmesh-ingress` to this one.
+        a.run(&format!("{DOCKER} network create -d overlay --internal --subnet 10.72.0.0/24 zoo"));
+        let lan = "--subnet 192.0.2.0/24 --gateway 192.0.2.254 --ip-range 192.0.2.64/28 -o parent=eth0";
+        a.run(&format!("docker network create --config-only {lan} lan-config"));
+        a.run("docker network create -d macvlan --scope swarm --config-from lan-config lan");
+
+        create(a, "blog", "-p 8081:80 busybox web");
+        create(a, "shop", "-p 8082:80 --network zoo busybox sh -c 'web 9000 & exec web'");
+        create(a, "hole", "-p 8083:80 --network blue --network lan busybox web");
+        create(a, "phone", "-p 8084:80 -p 10000-11999:10000-11999/udp --network blue busybox web");
+        create(a, "migrate", "--mode replicated-job --network blue busybox sleep 2");
+        create(a, "once", "--restart-condition on-failure --network blue busybox sleep 2");
+        let sick = "--health-cmd false --health-start-period 1h --health-interval 1h";
+        create(a, "galera", &format!("--replicas 2 --network name=blue,alias=peers {sick} busybox web"));
+
+        the_ingress_network_carries_published_ports_only(&swarm);
+
+        // The client is on the subnet of the container's macvlan.
+        answers(&swarm.underlay, b, 8083, "hole");
+
+        answers(&swarm.underlay, b, 8084, "phone");
+        eventually(b, "test $(ss -Hlun4 'sport >= 10000 and sport <= 11999' | wc -l) = 2000");
+
+        let peer = task(a, "galera");
+        for name in ["all.galera", "all.peers", "all.galera.blue"] {
+            wait_until(name, || dig(a, &peer, name).len() == 2);
+        }
+        assert_eq!(dig(a, &peer, "tasks.galera"), [""; 0]);
+        a.run("vxmesh service ls | grep ' galera  *0/2 '");
+
+        a.run("docker run -d --name private --network blue -p 127.0.0.1:5432:80 -p 5433:80 busybox web");
+        eventually(b, "vxmesh endpoint inspect private | grep 5432");
+        wait_until("the port is open on its host", || is_on_loopback(a, 5432));
+        assert!(!is_on_loopback(b, 5432));
+
+        a.run("docker service scale --detach blog=0");
+        eventually(a, "test $(docker service ps migrate once | grep -c 'Complete .*ago') = 2");
+        eventually(b, "! vxmesh endpoint ls | grep -e blog -e migrate -e once");
+        for host in [a, b] {
+            eventually(host, "vxmesh status --check");
+        }
+
+        // dockerd's own socket checks no label.
+        a.run(&format!("docker {CREATE} --name twin --network blue --label vxmesh.publish=8084:80 busybox web"));
+        a.run("docker service update --detach --label-add vxmesh.publish=80 galera");
+        a.wait_problem("swarm_service_fault", &["twin has ports that cannot be opened", "8084/tcp"]);
+        a.wait_problem("swarm_service_fault", &["galera", "no valid ports"]);
+        eventually(a, "docker exec private get twin | grep 10.71.0");
+
+        a_task_keeps_its_target_port_until_it_is_replaced(&swarm);
+        a_bound_port_stays_private(&swarm);
+        labels_choose_the_balancing(a);
+        a_second_swarm_is_named_and_harms_nothing(&swarm);
+    }
 }
