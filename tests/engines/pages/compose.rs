@@ -106,6 +106,7 @@ pub(super) fn follow_from_first_file(page: &mut Reader, underlay: &Underlay, [a,
 
 mod long {
     use std::fs::File;
+    use std::time::{Duration, Instant};
 
     use super::*;
     use crate::load::Load;
@@ -126,6 +127,8 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
 "#;
     const NGINX: &str = "/usr/local/lib/vxmesh-tests/nginx";
     const REQUESTS_PER_SECOND: u32 = 50;
+    /// Enough for 10,000 requests of the four clients, however fast the updates are.
+    const MIN_LOAD_TIME: Duration = Duration::from_secs(55);
 
     /// The virtual IP, and a namespace from which to reach it.
     fn attach_client(host: &Host) -> (File, String) {
@@ -151,14 +154,19 @@ docker commit $(docker create --stop-signal SIGQUIT imported) nginx
         let outside = hosts.iter().map(|host| (underlay.namespace(), format!("{}:8080", host.address())));
         let clients: Vec<(File, String)> = outside.chain(hosts.iter().map(attach_client)).collect();
         let loads = Vec::from_iter(clients.into_iter().map(|(from, to)| Load::start(from, &to, REQUESTS_PER_SECOND)));
-        for _ in 0..5 {
+        let began = Instant::now();
+        for _ in (0..).take_while(|round| *round < 5 || began.elapsed() < MIN_LOAD_TIME) {
             for host in servers {
                 in_shop(host, &format!("{update}test $? = 0"));
             }
         }
 
-        // A typo in the label stops the update before the old containers lose their clients.
-        in_shop(&hosts[0], &format!("sed -i s/vxmesh.service/vxmesh.servce/ compose.yml\n{update}test $? != 0"));
+        // A typo in the label is reported, and stops the update before the service loses its last backends.
+        for (index, host) in servers.iter().enumerate() {
+            let status = usize::from(index == servers.len() - 1);
+            in_shop(host, &format!("sed -i s/vxmesh.service/vxmesh.servce/ compose.yml\n{update}test $? = {status}"));
+            host.wait_problem("label_not_in_force", &["vxmesh.servce"]);
+        }
 
         let ended: Vec<_> = loads.into_iter().map(Load::end).collect();
         let requests: Vec<_> = ended.into_iter().flatten().collect();
