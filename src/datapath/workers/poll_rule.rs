@@ -2,15 +2,18 @@
 //!
 //! Polling saves a wake-up, and burns CPU time for as long as the wait lasts. That is worth it only if:
 //!
-//! 1. **The last wait was short.**
+//! 1. **The last wait of its kind was short.** A container here answers much sooner than a peer behind a link, and the
+//!    two waits take turns.
 //! 2. **Somebody is waiting.** In a request/response exchange, each saved wake-up makes the next request come sooner. A
 //!    download at 100 Mbit/s has equally short gaps, but the link sets its pace. The difference is that data reverses
 //!    its direction at a TAP. A transfer that fills whole batches counts as waiting too, since its window limits it.
-//! 3. **Polling has been paying off.** A client that pauses between its requests lets each poll run out.
+//! 3. **Polling has been paying off.** A poll can even make the wait long: with the unit's CPU weight, a yield does not
+//!    give the core to a container that waits for it.
 
 use std::time::Duration;
 
 use crate::core::connections::{ObservedFrame, TapDirection};
+use crate::core::plan::PortId;
 use crate::core::stats::traffic::TrafficVolume;
 use crate::wire::frame::{protocol, tcp};
 
@@ -23,8 +26,6 @@ const STREAM_TURNS: u8 = 3;
 /// A turn with this many packets or bytes is a full batch. At 1 Gbit/s, half as many bytes arrive within the window.
 const FULL_BATCH: TrafficVolume = TrafficVolume { packets: 16, bytes: 24 << 10 };
 
-/// A poll whose wait ends this soon does not count as in vain: the peer may be that slow only while it sleeps too.
-const MAX_NEAR_MISS: Duration = Duration::from_micros(200);
 /// What a poll in vain adds to the debt. Each successful poll takes 1 off.
 const DEBT_PER_MISS: u8 = 2;
 /// At this debt, each poll in vain starts a pause.
@@ -42,6 +43,8 @@ pub(super) struct TurnTraffic {
     has_data: bool,
     /// Whether data has reversed its direction at a TAP.
     has_reply: bool,
+    /// Whether a container of this host has got data.
+    has_delivered: bool,
 }
 
 impl TurnTraffic {
@@ -53,6 +56,7 @@ impl TurnTraffic {
         if !is_bare_ack(observed) {
             self.has_data = true;
             self.has_reply |= *data_direction != observed.way;
+            self.has_delivered |= observed.way == TapDirection::Received && observed.port != PortId::EDGE;
             *data_direction = observed.way;
         }
     }
@@ -80,33 +84,60 @@ pub(super) struct Wait {
     pub(super) has_spun: bool,
 }
 
-/// A worker's recent history.
+/// Who has got the latest data, and will answer next.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct PollRule {
-    last_wait_was_short: bool,
-    /// The turns with data since the last reply or full batch.
-    one_way_turns: u8,
+enum AwaitedPeer {
+    /// On another host, or outside.
+    #[default]
+    Remote,
+    Local,
+}
+
+/// The recent waits for one [`AwaitedPeer`].
+#[derive(Clone, Copy, Debug, Default)]
+struct WaitHistory {
+    last_was_short: bool,
     /// Rises with polls in vain, and falls with successful ones.
     debt: u8,
     /// What is left of a pause.
     waits_to_skip: u8,
 }
 
+/// A worker's recent history.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PollRule {
+    awaited: AwaitedPeer,
+    /// By [`AwaitedPeer`].
+    histories: [WaitHistory; 2],
+    /// The turns with data since the last reply or full batch.
+    one_way_turns: u8,
+}
+
 impl PollRule {
     /// Whether the next wait should poll.
     pub(super) fn should_poll(&self) -> bool {
-        self.is_somebody_waiting() && self.waits_to_skip == 0
+        self.is_somebody_waiting() && self.history().waits_to_skip == 0
     }
 
     fn is_somebody_waiting(&self) -> bool {
-        self.last_wait_was_short && self.one_way_turns < STREAM_TURNS
+        self.history().last_was_short && self.one_way_turns < STREAM_TURNS
+    }
+
+    fn history(&self) -> &WaitHistory {
+        &self.histories[self.awaited as usize]
     }
 
     /// Takes in a turn. One with only acknowledgements or timers changes nothing.
     pub(super) fn record_turn(&mut self, traffic: TurnTraffic) {
+        if traffic.has_data {
+            self.awaited = if traffic.has_delivered { AwaitedPeer::Local } else { AwaitedPeer::Remote };
+        }
+
         if traffic.is_full_batch() {
             // A poll in vain costs little beside such a batch. Often it has only yielded to the sender or the receiver.
-            *self = PollRule { last_wait_was_short: self.last_wait_was_short, ..PollRule::default() };
+            let history = &mut self.histories[self.awaited as usize];
+            *history = WaitHistory { last_was_short: history.last_was_short, ..WaitHistory::default() };
+            self.one_way_turns = 0;
         } else if traffic.has_reply {
             self.one_way_turns = 0;
         } else if traffic.has_data {
@@ -115,20 +146,22 @@ impl PollRule {
     }
 
     pub(super) fn record_wait(&mut self, wait: Wait) {
-        if self.is_somebody_waiting() {
-            self.waits_to_skip = self.waits_to_skip.saturating_sub(1);
+        let was_somebody_waiting = self.is_somebody_waiting();
+        let history = &mut self.histories[self.awaited as usize];
+        if was_somebody_waiting {
+            history.waits_to_skip = history.waits_to_skip.saturating_sub(1);
         }
-        self.last_wait_was_short = wait.has_events && wait.length <= BUSY_POLL_WINDOW;
+        history.last_was_short = wait.has_events && wait.length <= BUSY_POLL_WINDOW;
 
         if !wait.has_spun {
             return;
         }
-        if self.last_wait_was_short {
-            self.debt = self.debt.saturating_sub(1);
-        } else if wait.length > MAX_NEAR_MISS {
-            self.debt = (self.debt + DEBT_PER_MISS).min(MAX_DEBT);
-            if self.debt == MAX_DEBT {
-                self.waits_to_skip = PAUSE_WAITS;
+        if history.last_was_short {
+            history.debt = history.debt.saturating_sub(1);
+        } else {
+            history.debt = (history.debt + DEBT_PER_MISS).min(MAX_DEBT);
+            if history.debt == MAX_DEBT {
+                history.waits_to_skip = PAUSE_WAITS;
             }
         }
     }
@@ -137,7 +170,6 @@ impl PollRule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::plan::PortId;
     use crate::wire::frame::View;
     use crate::wire::testing::{Packet, Sum, flag};
 
@@ -152,6 +184,8 @@ mod tests {
     const TCP_UPLOAD: &str = "<0 2 >13980 211 <0 256 <0 134 <0 292 <0 139 <0 2 >13980 188 <0 663 <0 73 <0 17 <0 205";
     /// The server of 3,000 requests a second.
     const PACED_REQUESTS: &str = "<100 19 >100 249 <100 20 >100 235 <100 28 >100 244 <100 31 >100 216 <100 20 >100 224";
+    /// A server that must wait for the worker's core while that polls.
+    const SHARED_CORE: &str = "<1 25/130 >1 140";
     /// The server of a client that sends each request as soon as it has the last response.
     const PING_PONG: &str = "<1 12 >1 43 <1 11 >1 39 <1 10 >1 42 <1 11 >1 54 <1 24 >1 53 <1 9 >1 89";
     /// The same with responses of 64 KiB.
@@ -166,11 +200,12 @@ mod tests {
     struct Replay {
         rule: PollRule,
         data_direction: TapDirection,
+        polls_in_vain: usize,
     }
 
     impl Replay {
         fn new() -> Replay {
-            Replay { rule: PollRule::default(), data_direction: TapDirection::Sent }
+            Replay { rule: PollRule::default(), data_direction: TapDirection::Sent, polls_in_vain: 0 }
         }
 
         fn turn(&mut self, way: TapDirection, flags: u8, bytes: usize) {
@@ -187,9 +222,9 @@ mod tests {
         }
 
         /// Plays a pattern `times` times. `<100` is a turn that gives the container 100 bytes, `>0` one that reads an
-        /// acknowledgement from it, and a number is a wait in microseconds.
+        /// acknowledgement from it, and a number is a wait in microseconds. `20/130` is longer if the worker polls.
         ///
-        /// Returns the share of the chances to poll, which are the waits after a short one, that the worker has taken.
+        /// Returns the share of the chances to poll that the worker has taken. A short wait gives one.
         fn replay(&mut self, pattern: &str, times: usize) -> f64 {
             let (mut chances, mut polls) = (0, 0);
             for step in (0..times).flat_map(|_| pattern.split_whitespace()) {
@@ -197,9 +232,11 @@ mod tests {
                     ("<", bytes) => self.turn(TapDirection::Received, flag::ACK, bytes.parse().unwrap()),
                     (">", bytes) => self.turn(TapDirection::Sent, flag::ACK, bytes.parse().unwrap()),
                     _ => {
-                        let length = Duration::from_micros(step.parse().unwrap());
                         let is_polling = self.rule.should_poll();
-                        chances += u32::from(self.rule.last_wait_was_short);
+                        let (asleep, polling) = step.split_once('/').unwrap_or((step, step));
+                        let length = Duration::from_micros(if is_polling { polling } else { asleep }.parse().unwrap());
+                        chances += u32::from(self.rule.history().last_was_short);
+                        self.polls_in_vain += usize::from(is_polling && length > BUSY_POLL_WINDOW);
                         polls += u32::from(is_polling);
                         let has_spun = is_polling && length > IMMEDIATE;
                         self.rule.record_wait(Wait { length, has_events: true, has_spun });
@@ -220,27 +257,32 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_pauses_between_requests_is_seldom_polled_for() {
-        let share = Replay::new().replay(PACED_REQUESTS, 200);
+    fn the_pauses_between_a_clients_requests_are_not_polled_through() {
+        let mut worker = Replay::new();
+        assert_eq!(worker.replay(PACED_REQUESTS, 200), 1.0);
+        assert_eq!(worker.polls_in_vain, 0);
+    }
+
+    #[test]
+    fn a_worker_seldom_polls_if_that_keeps_the_server_from_its_core() {
+        let share = Replay::new().replay(SHARED_CORE, 1000);
         assert!(0.0 < share && share < 0.05, "{share}");
     }
 
     #[test]
     fn whoever_waits_is_polled_for_after_each_short_wait() {
-        // A response in three writes, and a peer that is just too slow while it sleeps itself.
         let in_parts = "<80 20 >200 8 >4000 8 >100 60";
-        let near_misses = "<1 20 >1 130";
-        for pattern in [PING_PONG, LONG_RESPONSES, BULK, in_parts, near_misses] {
+        for pattern in [PING_PONG, LONG_RESPONSES, BULK, in_parts] {
             assert_eq!(Replay::new().replay(pattern, 100), 1.0, "{pattern}");
         }
     }
 
     #[test]
     fn polling_resumes_when_somebody_waits_again() {
-        for before in [UDP_STREAM, TCP_DOWNLOAD, PACED_REQUESTS] {
+        for before in [UDP_STREAM, TCP_DOWNLOAD, PACED_REQUESTS, SHARED_CORE] {
             let mut worker = Replay::new();
             worker.replay(before, 100);
-            worker.replay(PING_PONG, 3);
+            worker.replay(PING_PONG, 6);
             assert_eq!(worker.replay(PING_PONG, 100), 1.0, "after {before}");
         }
     }
@@ -249,6 +291,7 @@ mod tests {
     fn a_syn_awaits_its_answer_and_an_acknowledgement_does_not() {
         for (flags, is_awaited) in [(flag::SYN, true), (flag::ACK, false)] {
             let mut worker = Replay::new();
+            worker.replay(PING_PONG, 1);
             worker.replay("<1398 80", 10);
             worker.turn(TapDirection::Sent, flags, 0);
             assert_eq!(worker.rule.should_poll(), is_awaited);
