@@ -110,8 +110,9 @@ pub(in crate::lab::bench) fn slirp4netns(guard: &LabGuard) -> io::Result<BenchLa
     let host = ReferenceHost::new()?;
     let container = LoadEndpoint::new(REFERENCE_CONTAINER_IP.into())?;
     let mut slirp = Command::new("slirp4netns");
-    // The MTU that Podman and rootless Docker set; the default of 1500 is many times slower.
-    slirp.args(["--configure", "--mtu=65520", "--netns-type=path"]);
+    // Its window has 64 KiB. At Podman's MTU of 65520, that is two segments, and a stream stalls whenever its receiver
+    // falls behind. The default of 1500 is many times slower too.
+    slirp.args(["--configure", "--mtu=32000", "--netns-type=path"]);
     slirp.arg(container.namespace.path()).arg("tap0");
     start(&mut slirp, &host.namespace, guard)?;
     ReferenceHost { container, ..host }.egress()
