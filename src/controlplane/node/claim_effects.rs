@@ -106,8 +106,8 @@ impl NodeState {
     pub fn withheld_addresses(&self) -> BTreeSet<IpAddr> {
         let may_stand_by = |endpoint: &EndpointRecord| {
             let is_undescribed =
-                endpoint.container.is_none() && self.attachments.get(&endpoint.id).is_some_and(|it| it.engine);
-            is_undescribed && self.may_have_standby_on(endpoint.network)
+                || endpoint.container.is_none() && self.attachments.get(&endpoint.id).is_some_and(|it| it.engine);
+            !self.claims.own.is_empty() && is_undescribed() && self.may_have_standby_on(endpoint.network)
         };
         let withheld =
             self.tables.endpoints_here().filter(|endpoint| endpoint.marks.stands_by || may_stand_by(endpoint));

@@ -1,6 +1,6 @@
 //! Mutations of the tables. Each one invalidates the cached networks, zones and virtual IPs that it affects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
@@ -21,6 +21,7 @@ impl Tables {
 
     /// Invalidates all that depends on a network's record. `internal` is of the new record, if there is one.
     fn touch_network_record(&mut self, id: &Id, internal: Option<bool>) {
+        self.published_version += 1;
         self.cache.touch_network(id);
         for service in self.services.values().filter(|service| service.is_on(id)) {
             self.cache.touch_service(Some(service));
@@ -47,8 +48,10 @@ impl Tables {
         let Some(endpoint) = self.endpoints.get(id) else { return };
         self.cache.touch_endpoint(Some(endpoint));
         self.policy.change_tags(self.seed, change, endpoint);
+        self.published_version += u64::from(self.has_published_ports(endpoint));
         if self.ports.contains_key(id) {
             self.policy.stale.insert(*id);
+            count_tap(&mut self.taps_by_network, endpoint.network, change);
         }
 
         let availability = self.availability(endpoint);
@@ -61,9 +64,16 @@ impl Tables {
         }
     }
 
+    /// Whether an endpoint publishes ports, or its service does.
+    fn has_published_ports(&self, endpoint: &EndpointRecord) -> bool {
+        let service = endpoint.service.as_ref().and_then(|membership| self.services.get(&membership.service));
+        !endpoint.published.is_empty() || service.is_some_and(|service| !service.published.is_empty())
+    }
+
     /// As [`Tables::change_lookups`], for an absent endpoint.
     pub(super) fn change_reservation(&mut self, id: &Id, change: LookupChange) {
         let Some(endpoint) = self.absent.get(id) else { return };
+        self.published_version += u64::from(self.has_published_ports(endpoint));
         self.cache.touch_endpoint(Some(endpoint));
         if let Some(lookups) = self.cache.lookups.get_mut(&endpoint.network) {
             lookups.change_names(change, endpoint, Availability::GONE);
@@ -140,6 +150,7 @@ impl Tables {
 
     /// Removes a service. Returns whether there was one.
     pub fn remove_service(&mut self, id: &Id) -> bool {
+        self.published_version += 1;
         self.cache.touch_service(self.services.get(id));
         self.cache.ingress_networks.remove(id);
 
@@ -161,11 +172,13 @@ impl Tables {
             true => self.vips.remove(&place),
             false => self.vips.insert(place, vips),
         };
+        self.published_version += 1;
         self.cache.touch_service(self.services.get(service));
         true
     }
 
     pub fn forget_vips(&mut self) {
+        self.published_version += 1;
         self.vips.clear();
         self.cache.vips.clear();
     }
@@ -206,6 +219,7 @@ impl Tables {
     /// Changes this host's VTEP and MTU.
     pub fn set_underlay(&mut self, underlay: LocalUnderlay) {
         self.underlay = underlay;
+        self.published_version += 1;
         self.cache.hairpin_clients = None;
         self.cache.networks.clear();
     }
@@ -218,6 +232,17 @@ impl Tables {
             self.cache.networks.clear();
         }
         changed
+    }
+}
+
+fn count_tap(taps_by_network: &mut BTreeMap<Id, usize>, network: Id, change: LookupChange) {
+    let before = taps_by_network.remove(&network).unwrap_or(0);
+    let count = match change {
+        LookupChange::Add => before + 1,
+        LookupChange::Remove => before - 1,
+    };
+    if count > 0 {
+        taps_by_network.insert(network, count);
     }
 }
 

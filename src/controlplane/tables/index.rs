@@ -22,7 +22,7 @@ pub(super) struct EndpointIndex {
     by_id: SortedList<Arc<EndpointRecord>>,
     /// Service ids, paired with their endpoints' ids. The service may be unknown.
     backends: BTreeSet<(Id, Id)>,
-    here: BTreeSet<Id>,
+    here: BTreeMap<Id, Arc<EndpointRecord>>,
     /// Endpoints that publish ports.
     publishers: BTreeSet<Id>,
     /// Only networks that have endpoints. The network may be unknown.
@@ -110,7 +110,7 @@ impl EndpointIndex {
             seed,
             by_id: SortedList::default(),
             backends: BTreeSet::new(),
-            here: BTreeSet::new(),
+            here: BTreeMap::new(),
             publishers: BTreeSet::new(),
             networks: BTreeMap::new(),
             name_conflicts: BTreeSet::new(),
@@ -135,8 +135,8 @@ impl EndpointIndex {
         self.networks.get(&network).into_iter().flat_map(|on| on.by_id.iter()).map(visit)
     }
 
-    pub(super) fn here(&self) -> impl Iterator<Item = &EndpointRecord> {
-        self.here.iter().filter_map(|id| self.get(id))
+    pub(super) fn here(&self) -> impl Iterator<Item = &Arc<EndpointRecord>> {
+        self.here.values().inspect(|_| work::count(1))
     }
 
     pub(super) fn publishers(&self) -> impl Iterator<Item = &EndpointRecord> {
@@ -193,7 +193,7 @@ impl EndpointIndex {
             self.publishers.insert(id);
         }
         if endpoint.holder == EndpointLocation::Here {
-            self.here.insert(id);
+            self.here.insert(id, endpoint.clone());
         }
 
         let network = self.networks.entry(endpoint.network).or_insert_with(|| NetworkEndpoints::new(self.seed));

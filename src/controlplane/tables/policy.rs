@@ -35,7 +35,7 @@ impl Tables {
             return false;
         }
 
-        self.policy.has_changed = true;
+        self.note_policy_change();
         match &subject {
             Subject::Endpoint(id) => self.mark_policy_stale(*id),
             _ => self.policy.stale.extend(self.ports.keys()),
@@ -70,7 +70,9 @@ impl Tables {
             self.cache.touch_network(&endpoint.network);
         }
 
-        self.policy.has_changed |= self.has_label_rules();
+        if self.has_label_rules() {
+            self.note_policy_change();
+        }
         self.mark_policy_stale(id);
         true
     }
@@ -80,8 +82,16 @@ impl Tables {
     pub(crate) fn set_lacks_first_rules(&mut self, id: Id, lacks: bool) -> bool {
         let endpoints = &mut self.policy.without_first_rules;
         let has_changed = if lacks { endpoints.insert(id) } else { endpoints.remove(&id) };
-        self.policy.has_changed |= has_changed;
+        if has_changed {
+            self.note_policy_change();
+        }
         has_changed
+    }
+
+    /// Rules also decide in which address families published ports are open.
+    fn note_policy_change(&mut self) {
+        self.policy.has_changed = true;
+        self.published_version += 1;
     }
 
     pub(crate) fn lacks_any_first_rules(&self) -> bool {

@@ -141,9 +141,7 @@ impl Tables {
 
     /// Whether a network in this host's plan needs egress.
     pub fn wants_exit(&self) -> bool {
-        // This runs each second, and the first container usually decides.
-        let mut here = self.ports.keys().filter_map(|id| self.network_of(self.endpoints.get(id)?));
-        here.any(|network| !network.internal) || self.local_networks().iter().any(|network| !network.internal)
+        !self.open_to_host().is_empty() || self.local_networks().iter().any(|network| !network.internal)
     }
 
     /// The subnets that processes of this host can reach, because a container here is on the
@@ -154,8 +152,7 @@ impl Tables {
 
     /// The networks with containers here, except internal ones.
     pub fn open_to_host(&self) -> BTreeMap<&Id, &NetworkRecord> {
-        let here = self.ports.keys().filter_map(|id| self.endpoints.get(id));
-        let networks = here.filter_map(|e| self.network_of(e)).filter(|n| !n.internal);
+        let networks = self.taps_by_network.keys().filter_map(|id| self.networks.get(id)).filter(|n| !n.internal);
         networks.map(|n| (&n.id, n)).into_map()
     }
 
@@ -205,8 +202,7 @@ impl Tables {
     /// Networks with a TAP here, and those with ingress through this host. Sorted by VNI, encrypted ones first,
     /// then by id.
     fn local_networks(&self) -> Vec<&NetworkRecord> {
-        let endpoints = self.ports.keys().filter_map(|id| self.endpoints.get(id));
-        let mut ids: BTreeSet<&Id> = endpoints.map(|e| &e.network).into_set();
+        let mut ids: BTreeSet<&Id> = self.taps_by_network.keys().into_set();
         ids.extend(self.ingress_networks());
         let mut networks: Vec<&NetworkRecord> = ids.into_iter().filter_map(|id| self.networks.get(id)).collect();
         networks.order_by_key(|n| (n.vni, !n.encrypted(), &n.id));

@@ -35,6 +35,8 @@ pub struct Tables {
     pub(super) foreign: BTreeMap<Id, BTreeSet<IpAddr>>,
     /// Local endpoints that have a TAP.
     pub(super) ports: BTreeMap<Id, PortId>,
+    /// How many of those each network has, if any.
+    pub(super) taps_by_network: BTreeMap<Id, usize>,
     /// Local endpoints that are VMs.
     pub(super) vms: BTreeSet<Id>,
     /// The measured path MTU to each VTEP, in bytes of underlay packet.
@@ -67,6 +69,8 @@ pub struct Tables {
     /// The egress configuration of networks that are not internal.
     pub(super) egress: Option<Arc<plan::Egress>>,
     pub(super) policy: PolicyState,
+    /// See [`Tables::published_version`].
+    pub(super) published_version: u64,
 }
 
 impl Tables {
@@ -80,6 +84,7 @@ impl Tables {
             absent: EndpointIndex::new(seed),
             foreign: BTreeMap::new(),
             ports: BTreeMap::new(),
+            taps_by_network: BTreeMap::new(),
             vms: BTreeSet::new(),
             path_mtus: BTreeMap::new(),
             peer_states: BTreeMap::new(),
@@ -98,6 +103,7 @@ impl Tables {
             vips: BTreeMap::new(),
             egress: None,
             policy: PolicyState { labels: EndpointLabels::new(seed), ..PolicyState::default() },
+            published_version: 0,
         }
     }
 
@@ -123,6 +129,16 @@ impl Tables {
         self.underlay
     }
 
+    /// The configuration of egress and ingress, while the edge process is ready.
+    pub fn egress(&self) -> Option<&plan::Egress> {
+        self.egress.as_deref()
+    }
+
+    /// Rises with each change of networks, rules, and the services and endpoints that publish ports.
+    pub fn published_version(&self) -> u64 {
+        self.published_version
+    }
+
     /// All networks, by id.
     pub fn networks(&self) -> impl Iterator<Item = &NetworkRecord> {
         self.networks.values()
@@ -140,6 +156,11 @@ impl Tables {
 
     /// The endpoints of this host, by id.
     pub fn endpoints_here(&self) -> impl Iterator<Item = &EndpointRecord> {
+        self.endpoints.here().map(Arc::as_ref)
+    }
+
+    /// As [`Tables::endpoints_here`], for a snapshot. A record that has not changed keeps its address.
+    pub fn shared_endpoints_here(&self) -> impl Iterator<Item = &Arc<EndpointRecord>> {
         self.endpoints.here()
     }
 

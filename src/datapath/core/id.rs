@@ -1,5 +1,6 @@
 //! Identifiers of networks, services and endpoints.
 
+use std::cmp::Ordering;
 use std::fmt;
 
 use data_encoding::HEXLOWER;
@@ -12,8 +13,24 @@ const ENCRYPTED_ID_SUFFIX: [u8; 2] = [0x5e, 0xa1];
 const BLOCK_MTU_ID_MARK: [u8; 4] = [0xb1, 0x0c, 0x00, 0x16];
 
 /// 32 random bytes. People see 64 hexadecimal digits, as with Docker.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Id(pub [u8; 32]);
+
+/// The order of the bytes. The derived one calls memcmp(3), which takes most of the time of a search among ids.
+impl Ord for Id {
+    #[inline]
+    fn cmp(&self, other: &Id) -> Ordering {
+        let head = |id: &Id| id.0.first_chunk().copied().map(u64::from_be_bytes);
+        head(self).cmp(&head(other)).then_with(|| self.0.cmp(&other.0))
+    }
+}
+
+impl PartialOrd for Id {
+    #[inline]
+    fn partial_cmp(&self, other: &Id) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl Id {
     /// The lowest id.

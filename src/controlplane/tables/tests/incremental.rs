@@ -106,6 +106,30 @@ fn tables_that_follow_changes_equal_those_that_are_built_anew() {
 }
 
 #[test]
+fn published_ports_change_only_with_their_version() {
+    let mut tables = with_services(2);
+    let mut last = (tables.published_version(), tables.published_port_states(&[]));
+    let mut unrelated_changes = 0;
+    for step in 0..600 {
+        let endpoint = random_endpoint(step);
+        let has_changed = match step % 7 {
+            0 | 3 => tables.remove_endpoint(&endpoint.id),
+            1 => tables.put_absent_endpoint(endpoint),
+            2 => tables.set_peer_states(random_peer_states(step)),
+            _ => tables.put_endpoint(endpoint),
+        };
+
+        let now = (tables.published_version(), tables.published_port_states(&[]));
+        if now.0 == last.0 {
+            assert_eq!(now.1, last.1, "step {step}");
+            unrelated_changes += usize::from(has_changed);
+        }
+        last = now;
+    }
+    assert!(unrelated_changes > 20, "{unrelated_changes}");
+}
+
+#[test]
 #[cfg_attr(not(debug_assertions), ignore = "a release build counts no work")]
 fn a_new_backend_costs_the_same_beside_many_other_services_backends() {
     let cost = |services: u8| {

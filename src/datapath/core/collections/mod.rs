@@ -1,6 +1,7 @@
 //! Data structures for large tables, whose keys an attacker may choose.
 
 pub mod cow_map;
+pub mod differences;
 pub mod map;
 pub mod ranked_map;
 pub mod replay_window;
