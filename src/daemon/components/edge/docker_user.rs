@@ -82,8 +82,8 @@ struct FoundRules {
 pub(super) struct DockerUserNeeds {
     /// By the socket's name in the tables, which differs behind 1:1 NAT.
     ports: BTreeMap<ListenSocket, DockerPort>,
-    /// The addresses from which they have egress.
-    addresses: Vec<IpAddr>,
+    /// By IPv4, and by IPv6.
+    has_egress: [bool; 2],
 }
 
 impl DockerUserNeeds {
@@ -101,17 +101,27 @@ impl DockerUserNeeds {
             }
         }
 
-        let with_egress = state.endpoints_here().filter(|it| state.is_of_docker(&it.id) && state.node.has_egress(it));
-        let addresses = with_egress.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect();
-        DockerUserNeeds { ports, addresses }
+        DockerUserNeeds { ports, has_egress: families_with_docker_egress(&state) }
     }
 
     fn of_family(&self, is_ipv6: bool) -> FamilyNeeds {
         FamilyNeeds {
             ports: self.ports.values().filter(|port| port.at.is_ipv6() == is_ipv6).copied().into_set(),
-            has_egress: self.addresses.iter().any(|address| address.is_ipv6() == is_ipv6),
+            has_egress: self.has_egress[usize::from(is_ipv6)],
         }
     }
+}
+
+/// Whether any of Docker's containers on this host has egress by IPv4, and by IPv6.
+pub(super) fn families_with_docker_egress(state: &DaemonState) -> [bool; 2] {
+    let of_docker = state.node.attachments.iter().filter(|(_, attachment)| attachment.engine);
+    let with_egress = of_docker.filter_map(|(id, _)| state.endpoint_here(id)).filter(|it| state.node.has_egress(it));
+
+    let mut families = [false; 2];
+    for address in with_egress.flat_map(|endpoint| &endpoint.addresses) {
+        families[usize::from(address.is_ipv6())] = true;
+    }
+    families
 }
 
 impl DockerUserRules {

@@ -59,11 +59,8 @@ pub(super) fn open(
     let mut state = shared.lock();
     // Build the table for hairpin NAT: where a container's connection to a host's published port leads.
     let bindings = state.node.tables.called(port_states, location.addresses);
-    let own = location.addresses.iter().map(|(_, ip)| ip).chain(location.anycast);
-    let rules = deny_list(shared, &state, own.copied().collect(), location.forward.clone());
-    let replica = state.node.machine.replica();
-    let nodes = replica.members().filter_map(|id| Some((id.0, replica.node(&id)?.vtep)));
-    let (node_ids, hosts) = nodes.unzip();
+    let rules = deny_list(shared, &state, &location);
+    let (node_ids, hosts) = members(&state);
 
     let egress = Egress {
         port: PortId::EDGE,
@@ -85,6 +82,26 @@ pub(super) fn open(
     }
 }
 
+/// As [`open`], while the published ports stay as they are: follows only the containers, the members and the settings.
+pub(super) fn update_rules(shared: &DaemonShared, location: HostLocation<'_>) {
+    let mut state = shared.lock();
+    let rules = deny_list(shared, &state, &location);
+    let (node_ids, hosts) = members(&state);
+
+    let Some(before) = state.node.tables.egress() else { return };
+    if (&rules, &node_ids, &hosts) != (&before.rules, &before.node_ids, &before.hosts) {
+        let egress = Egress { rules, node_ids, hosts, ..before.clone() };
+        state.node.tables.set_exit(Some(Arc::new(egress)));
+        shared.publish(&mut state);
+    }
+}
+
+/// The members' node ids, and their VTEPs in the same order.
+fn members(state: &DaemonState) -> (Vec<[u8; 32]>, Vec<IpAddr>) {
+    let replica = state.node.machine.replica();
+    replica.members().filter_map(|id| Some((id.0, replica.node(&id)?.vtep))).unzip()
+}
+
 /// Disables egress and ingress.
 pub(super) fn close(shared: &DaemonShared) {
     let mut state = shared.lock();
@@ -94,8 +111,9 @@ pub(super) fn close(shared: &DaemonShared) {
 }
 
 /// Builds the list of destinations that containers must not reach by egress, such as this host itself and vxmesh's own
-/// sockets, with the exceptions to it. `own` are this host's addresses.
-fn deny_list(shared: &DaemonShared, state: &DaemonState, own: Vec<IpAddr>, forward: ForwardFilter) -> EgressDenyList {
+/// sockets, with the exceptions to it.
+fn deny_list(shared: &DaemonShared, state: &DaemonState, location: &HostLocation<'_>) -> EgressDenyList {
+    let own: Vec<IpAddr> = location.addresses.iter().map(|(_, ip)| ip).chain(location.anycast).copied().collect();
     let metrics_port = shared.options.metrics.map_or(DEFAULT_PEER_METRICS_PORT, |at| at.port());
     let host_ports = host_ports_open_to_all(shared, state, &own);
     let guarded_ports = ports_closed_by_rules(&host_ports, &state.node);
@@ -126,7 +144,7 @@ fn deny_list(shared: &DaemonShared, state: &DaemonState, own: Vec<IpAddr>, forwa
 
         // The servers that may see a container's source port below 1024.
         privileged: state.allow_privileged_ports.clone(),
-        forward,
+        forward: location.forward.clone(),
     }
 }
 

@@ -22,7 +22,7 @@ const REPLACED_ADDRESS_GRACE: Duration = Duration::from_millis(1500);
 const ADDRESSES_PER_ORDER: usize = 1024;
 
 /// An address of an interface that is up.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct HostAddress {
     pub(super) ip: IpAddr,
     pub(super) interface: String,

@@ -26,6 +26,7 @@ use self::host_tap::HostTap;
 use self::other_family::OtherFamilyPorts;
 use self::ports::{ClosedPorts, OwnAddresses, RunningEdge};
 use self::process::{EdgeBinary, EdgeProcess};
+use self::settled::{PortInputs, SettledPorts};
 use crate::api;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::shared::state::{DaemonShared, locked};
@@ -50,6 +51,7 @@ mod port_room;
 mod port_state;
 mod ports;
 mod process;
+mod settled;
 mod shadowed;
 mod termination;
 mod udp_ports;
@@ -95,6 +97,21 @@ struct EdgeSupervisorState {
 }
 
 impl EdgeSupervisorState {
+    /// The host's addresses, which are read again only if the kernel has reported a change.
+    fn take_addresses(&mut self, shared: &DaemonShared) -> Result<OwnAddresses, Error> {
+        let last = match self.addresses.take() {
+            Some(last) if !last.changes.may_have_happened() => return Ok(last),
+            last => last,
+        };
+
+        let present = ports::own_addresses(shared);
+        let is_same = last.zip(present.as_ref().ok()).is_some_and(|(last, present)| last.is_same(present));
+        if !is_same && let Some(running) = &mut self.running {
+            running.settled = None;
+        }
+        present
+    }
+
     /// Tells the edge process, if it runs, the addresses of the host's interfaces that are up.
     fn announce_host_addresses(&mut self, addresses: &OwnAddresses) {
         if let Some(running) = &mut self.running {
@@ -187,8 +204,27 @@ impl EdgeSupervisor {
             self.docker_user.keep_only(&DockerUserNeeds::of(&self.shared, &[]));
         }
 
-        let unchanged = edge.addresses.take().filter(|last| !last.changes.may_have_happened());
-        let addresses = unchanged.map_or_else(|| ports::own_addresses(&self.shared), Ok);
+        let addresses = edge.take_addresses(&self.shared);
+        let inputs = PortInputs::read(&self.shared);
+        if let Some(running) = &mut edge.running
+            && let Ok(own) = &addresses
+            && running.settled.as_ref().is_some_and(|settled| settled.holds_for(&inputs))
+        {
+            running.forward = self.docker_user.forward_filter();
+            egress::update_rules(&self.shared, own.location(&running.forward));
+            edge.addresses = addresses.ok();
+            return;
+        }
+
+        let settled = addresses.is_ok().then(|| SettledPorts { began: Instant::now(), inputs });
+        self.reconcile_all(edge, addresses);
+        if let Some(running) = &mut edge.running {
+            running.settled = settled;
+        }
+    }
+
+    /// The part of [`EdgeSupervisor::reconcile`] that visits each published port.
+    fn reconcile_all(&self, edge: &mut EdgeSupervisorState, addresses: Result<OwnAddresses, Error>) {
         if let Ok(addresses) = &addresses {
             edge.announce_host_addresses(addresses);
         }
@@ -515,6 +551,7 @@ impl EdgeSupervisor {
             local_address: None,
             uncovered: BTreeMap::new(),
             forward: Default::default(),
+            settled: None,
         })
     }
 

@@ -17,6 +17,7 @@ use vxmesh_datapath::workers::edge::{EdgeLink, ReportedPortRoom};
 use super::host_addresses::{HostAddress, HostAddressAnnouncer, is_link_local};
 use super::orders::order;
 use super::process::EdgeBinary;
+use super::settled::SettledPorts;
 use super::{egress, host_tap, port_room, udp_ports};
 use crate::api::ClosedPort;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
@@ -62,6 +63,17 @@ pub(super) struct OwnAddresses {
 }
 
 impl OwnAddresses {
+    /// Whether two readings agree. Each start of a container in Docker causes a new one, by its interface.
+    pub(super) fn is_same(&self, other: &OwnAddresses) -> bool {
+        let OwnAddresses { all, up, local_bridges, anycast, lan, is_host_tap_intact, changes: _ } = self;
+        (all, up, local_bridges) == (&other.all, &other.up, &other.local_bridges)
+            && (anycast, lan, is_host_tap_intact) == (&other.anycast, &other.lan, &other.is_host_tap_intact)
+    }
+
+    pub(super) fn location<'a>(&'a self, forward: &'a ForwardFilter) -> egress::HostLocation<'a> {
+        egress::HostLocation { addresses: &self.all, anycast: &self.anycast, lan: &self.lan, forward }
+    }
+
     /// Those at which other machines can call this host. A private address on a local bridge is none, unless that is
     /// the `underlay` interface: in LXC, a veth leads to the LAN.
     pub(super) fn reachable(&self, underlay: &str) -> Vec<IpAddr> {
@@ -114,6 +126,8 @@ pub(super) struct RunningEdge {
     pub(super) uncovered: BTreeMap<ListenSocket, String>,
     /// Those rules, for egress.
     pub(super) forward: ForwardFilter,
+    /// `None` if the ports need a reconciliation in any case.
+    pub(super) settled: Option<SettledPorts>,
 }
 
 impl RunningEdge {
@@ -208,8 +222,7 @@ impl RunningEdge {
     ) {
         let targets = self.bindings.iter().filter_map(|(at, listener)| Some((*listener, *wanted.get(at)?)));
         let udp_sources = self.udp_sources(shared, port_states, wanted, first_new_listener);
-        let OwnAddresses { all, anycast, lan, .. } = own_addresses;
-        let location = egress::HostLocation { addresses: all, anycast, lan, forward: &self.forward };
+        let location = own_addresses.location(&self.forward);
         egress::open(shared, tap_port, targets.into_map(), udp_sources, port_states, location);
 
         // The data plane is connected to a new edge process only now that it knows the ports.
