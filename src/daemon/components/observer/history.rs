@@ -561,7 +561,7 @@ impl TrafficHistory {
 
     fn names_with(&self, overflow: fn(&ContainerHistory) -> Option<Now>, now: Now) -> Vec<String> {
         let mut names = Vec::new();
-        for named in &self.directory.local {
+        for named in self.directory.local.iter() {
             let overflowed_at = self.containers.get(&named.party.id).and_then(overflow);
             if overflowed_at.is_some_and(|at| now < at + OVERFLOW_WARNING_TIME) {
                 names.push(named.party.name.clone());

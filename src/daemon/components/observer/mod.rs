@@ -6,6 +6,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `named` | a party with its workload, aliases and labels |
+//! | `snapshot`, `local_names` | the names in the tables at one moment; those of this host's containers |
 //! | `directory` | maps addresses to parties |
 //! | `dns` | DNS queries, and the names that they give to addresses outside |
 //! | `parties` | connections and links with named ends |
@@ -25,6 +26,7 @@ mod dns;
 mod filter;
 mod fold;
 mod history;
+mod local_names;
 mod log;
 mod named;
 mod parties;
@@ -32,6 +34,7 @@ mod probe_watches;
 mod refusals;
 mod report_queue;
 mod search;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -51,7 +54,7 @@ use vxmesh_datapath::core::plan::Plan;
 use vxmesh_datapath::core::policy::Direction;
 
 use self::captures::CaptureRegistry;
-use self::directory::{NameDirectory, NameSnapshot};
+use self::directory::NameDirectory;
 use self::dns::NamedQuery;
 use self::filter::FlowEnd;
 pub(in crate::daemon) use self::fold::LinkFolding;
@@ -63,6 +66,7 @@ pub(in crate::daemon) use self::refusals::{join_refused_flows, join_refused_link
 use self::report_queue::ReportQueue;
 use self::search::FlowSearch;
 pub(in crate::daemon) use self::search::{HostList, explain_unknown};
+use self::snapshot::NameSnapshot;
 use super::policy_events::rule_text;
 use crate::api;
 use crate::api::conditions::FlowConditions;
@@ -196,10 +200,10 @@ impl TrafficObserver {
         let began = thread_cpu_time();
         let snapshot = NameSnapshot::take(&state.node, &self.shared.options.name, self.shared.own.id());
         drop(state);
+        locked(&self.history).directory.apply_snapshot(snapshot, self.shared.dataplane.now());
+
         let cost = thread_cpu_time().saturating_sub(began);
         *last_snapshot = (plan, Instant::now() + cost * SNAPSHOT_BACKOFF_FACTOR);
-
-        locked(&self.history).directory.apply_snapshot(snapshot, self.shared.dataplane.now());
         None
     }
 
