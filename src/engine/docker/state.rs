@@ -83,6 +83,8 @@ pub(super) struct DockerDriverState {
     pub(super) project_removals: BTreeMap<String, Instant>,
     /// Why the cluster has refused networks that containers here need.
     pub(super) refused: BTreeMap<DockerNetworkId, String>,
+    /// Whether dockerd has last said that it is in no swarm.
+    pub(super) is_outside_swarm: bool,
     /// On the Swarm leader: the problems of its networks and services.
     pub(super) swarm_problems: Vec<ActiveProblem>,
     /// The problems of names that mean different networks in this Docker and in the cluster.

@@ -57,13 +57,14 @@ impl DockerDriver {
                 self.note_removal(&event.actor.attributes);
             }
             (DockerObjectKind::Container, _) => {}
-            (DockerObjectKind::Service, _) | (_, Some((_, ContainerEvent::Connected))) => {
-                self.swarm_changed.notify_one();
-            }
-            (DockerObjectKind::Network, _) => {
-                self.swarm_changed.notify_one();
-                self.networks_changed.notify_one();
-            }
+            (DockerObjectKind::Service, _) | (_, Some((_, ContainerEvent::Connected))) => {}
+            (DockerObjectKind::Network, _) => self.networks_changed.notify_one(),
+        }
+
+        // A swarm that begins shows itself by its networks and services, before any container joins those.
+        let is_of_plain_docker = of_container.is_some() && self.known().is_outside_swarm;
+        if event.kind != DockerObjectKind::Container && !is_of_plain_docker {
+            self.swarm_changed.notify_one();
         }
 
         if let Some((id, event)) = of_container {

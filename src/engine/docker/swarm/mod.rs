@@ -65,7 +65,8 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
             Ok::<(), Error>(())
         })
         .await;
-        if Instant::now() < busy_until {
+        // dockerd runs two programs for each `/info`, which a host without Swarm must not pay for after each change.
+        if Instant::now() < busy_until && !docker.known().is_outside_swarm {
             job.run_within(SWARM_FAST_POLL_INTERVAL);
         }
     }
@@ -76,6 +77,7 @@ impl DockerDriver {
     async fn sync_swarm(self: &Arc<Self>, reconciler: &mut SwarmReconciler) -> Result<bool, Error> {
         let asked = self.swarm_report().await;
         let report = asked.as_ref().unwrap_or(&SwarmReport::Unknown);
+        self.known().is_outside_swarm = matches!(report, SwarmReport::NoSwarm);
         let plan = self.control.read_node(|node, now| reconciler.plan(now, report, node));
         if let SwarmReport::Leader(_, lists) = report {
             // A list that was read after FreeNetwork does not have the network any more.
