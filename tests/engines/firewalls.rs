@@ -32,10 +32,10 @@ unset XTABLES_LOCKFILE
 exec iptables-legacy "$@"
 "#;
 
-/// Stands in for iptables, and logs each call.
+/// Stands in for iptables-legacy, and logs each call.
 const LOGGING: &str = r#"#!/bin/sh
 echo "$*" >>/run/iptables-calls
-PATH=${PATH#/run/bin:} exec iptables "$@"
+exec iptables-legacy "$@"
 "#;
 
 pub(crate) const CONFINED: &str =
@@ -46,7 +46,7 @@ const WITHOUT_PROGRAMS: &str = concat!("#!/bin/sh\nPATH=/nowhere exec '", env!("
 
 #[test]
 fn names_are_found_beside_rules_of_iptables_which_a_restart_leaves_alone() {
-    need!(engines::can_run().and_then(|()| support::tool("dig")));
+    need!(engines::can_run().and_then(|()| ["iptables-legacy", "dig"].into_iter().try_for_each(support::tool)));
     let host = exercise(|host| replace(host, "iptables", LOGGING));
 
     // One rule for UDP and one for TCP, at the container's start.
@@ -77,6 +77,20 @@ fn names_are_found_beside_rules_of_nftables_without_any_program() {
     });
     let inside = "nsenter --net --target $(docker inspect --format '{{.State.Pid}}' box)";
     host.run(&format!("{inside} nft list table ip docker-dns"));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn names_are_found_beside_rules_of_iptables_nft_without_any_program() {
+        need!(engines::can_run().and_then(|()| ["iptables-nft", "dig"].into_iter().try_for_each(support::tool)));
+        exercise(|host| {
+            replace(host, "vxmesh", WITHOUT_PROGRAMS);
+            replace(host, "iptables", "#!/bin/sh\nexec iptables-nft \"$@\"\n");
+        });
+    }
 }
 
 /// Puts a script in the place of a program.

@@ -96,8 +96,9 @@ fn a_containers_queries_wait_for_the_next_daemon() {
     // Docker's resolver has one UDP socket. The daemon has one for queries, and one that is connected to Docker's.
     let listeners = format!("{inside} ss -Huln");
     eventually(&host, &format!("[ $({listeners} | wc -l) = 2 ]"));
-    // Docker may use nftables instead.
-    let rules = || host.run(&format!("{inside} iptables -t nat -S OUTPUT || true"));
+    // The rules are in one of the two.
+    let rules =
+        || host.run(&format!("{inside} iptables -t nat -S OUTPUT || true; {inside} nft list table ip vxmesh || true"));
     // The daemon serves its sockets only when it has made its rules, and Docker's resolver does not know this name.
     eventually(
         &host,

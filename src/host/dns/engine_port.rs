@@ -114,7 +114,7 @@ pub(super) fn install(ports: ResolverPorts, are_inherited: bool, closed: bool) -
     if let Some(nftables) = Nftables::in_use()? {
         return nftables.dnat_to(ports, others);
     }
-    if closed && install_by_nftables(ports, others).is_ok() {
+    if (closed || Nftables::has_only_engines_iptables_rule()) && install_by_nftables(ports, others).is_ok() {
         return Ok(());
     }
 
@@ -142,7 +142,9 @@ pub(super) fn install_by_nftables(ports: ResolverPorts, others: OtherPorts) -> R
 
 fn withdraw(ports: ResolverPorts, was_closed: bool) -> Result<(), Error> {
     match Nftables::in_use()? {
-        Some(nftables) if nftables.is_of_engine()? => return nftables.withdraw(),
+        Some(nftables) if nftables.is_of_engine()? || Nftables::has_only_engines_iptables_rule() => {
+            return nftables.withdraw();
+        }
         // Rules in iptables may date from before the container had rules about names.
         Some(nftables) => nftables.withdraw()?,
         None if was_closed => iptables::filter(ports, OtherPorts::Open)?,

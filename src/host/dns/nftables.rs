@@ -1,4 +1,4 @@
-//! The DNAT rules for DNS in a sandbox whose engine uses nftables, as Docker 29 can, or that has rules about names. In
+//! The DNAT rules for DNS in a sandbox whose engine uses nftables or iptables-nft, or that has rules about names. In
 //! nft's syntax, it creates:
 //!
 //! ```text
@@ -32,6 +32,8 @@ use crate::host::net::nftables::message::*;
 
 /// The table of Docker's rules.
 const DOCKER_NFT_TABLE: NftTable = NftTable { family: IpFamily::V4, name: "docker-dns" };
+/// Where iptables-nft keeps its table `nat`.
+const IPTABLES_NAT_TABLE: NftTable = NftTable { family: IpFamily::V4, name: "nat" };
 const DNS_NFT_TABLE: NftTable = NftTable { family: IpFamily::V4, name: "vxmesh" };
 const DNS_NFT_CHAIN: &str = "names";
 const FILTER_NFT_CHAIN: &str = "policy";
@@ -50,9 +52,15 @@ impl Nftables {
         self.has_table(DOCKER_NFT_TABLE)
     }
 
+    /// Whether the engine's rule is the only one in the chain OUTPUT of iptables-nft. Then no rule of ours is in
+    /// iptables, and no process needs to look. After an error, one must.
+    pub(super) fn has_only_engines_iptables_rule() -> bool {
+        Nftables::has_single_rule(IPTABLES_NAT_TABLE, "OUTPUT").unwrap_or(false)
+    }
+
     /// Redirects the sandbox's queries to two ports, and filters the `others`. Replaces earlier rules in the same
     /// transaction.
-    pub(super) fn dnat_to(&self, [udp, tcp]: [u16; 2], others: OtherPorts) -> Result<(), Error> {
+    pub(super) fn dnat_to(self, [udp, tcp]: [u16; 2], others: OtherPorts) -> Result<(), Error> {
         let ports = [(protocol::UDP, udp), (protocol::TCP, tcp)];
         let mut requests = vec![DNS_NFT_TABLE.deletion(), DNS_NFT_TABLE.creation(), nat_chain(DNS_NFT_TABLE)];
         requests.extend(ports.map(|(protocol, port)| rule(protocol, port)));
@@ -64,12 +72,15 @@ impl Nftables {
     }
 
     /// Leaves the queries to the engine.
-    pub(super) fn withdraw(&self) -> Result<(), Error> {
+    pub(super) fn withdraw(self) -> Result<(), Error> {
         self.commit_dns_rules(&[DNS_NFT_TABLE.deletion()])
     }
 
-    fn commit_dns_rules(&self, requests: &[Vec<u8>]) -> Result<(), Error> {
-        self.commit(requests).map_err(failed("cannot change the DNAT rule for DNS in the container's nftables"))
+    /// A container's first query, or its stop, waits for this.
+    fn commit_dns_rules(self, requests: &[Vec<u8>]) -> Result<(), Error> {
+        let committed = self.commit(requests);
+        self.close_in_background();
+        committed.map_err(failed("cannot change the DNAT rule for DNS in the container's nftables"))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Sends requests to nftables.
 
 use std::io::{self, Read};
+use std::thread;
 
 use libc::c_int;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -11,6 +12,9 @@ use super::message::{NFT_NLMSGHDR_LEN, NftTable, message};
 use crate::host::error::{Error, failed};
 
 const CONNECT_FAILURE: &str = "cannot open a netlink socket for nftables";
+/// The kernel fills at most this much for one read of a dump.
+const MAX_DUMP_PART_LEN: usize = 32 << 10;
+const NEW_RULE_KIND: c_int = (libc::NFNL_SUBSYS_NFTABLES << 8) | libc::NFT_MSG_NEWRULE;
 
 /// A connection to the nftables of one namespace.
 pub(in crate::host) struct Nftables(Socket);
@@ -52,6 +56,19 @@ impl Nftables {
         }
     }
 
+    /// Whether a chain of the calling thread's namespace has exactly one rule.
+    pub(in crate::host) fn has_single_rule(table: NftTable, chain: &str) -> Result<bool, Error> {
+        // The first part of the dump tells, and the rest goes with the socket.
+        let count_rules = || {
+            let Nftables(mut socket) = Nftables::connect()?;
+            socket.send(&table.rule_dump(chain))?;
+            let mut answer = vec![0; MAX_DUMP_PART_LEN];
+            let length = socket.read(&mut answer)?;
+            io::Result::Ok(message_kinds(&answer[..length]).filter(|kind| *kind == NEW_RULE_KIND).count())
+        };
+        Ok(count_rules().map_err(failed(format!("cannot list the nftables chain {chain}")))? == 1)
+    }
+
     /// Makes all `requests` in one transaction.
     pub(in crate::host) fn commit(&self, requests: &[Vec<u8>]) -> io::Result<()> {
         let [begin, end] = [libc::NFNL_MSG_BATCH_BEGIN, libc::NFNL_MSG_BATCH_END]
@@ -63,6 +80,12 @@ impl Nftables {
             _ = setsockopt(&self.0, sockopt::SndBufForce, &batch.len());
         }
         self.send(&batch)
+    }
+
+    /// Closes the connection on another thread. After a deletion, that waits some 20 ms for the kernel's readers.
+    pub(in crate::host) fn close_in_background(self) {
+        // Without a thread, it is closed here.
+        _ = thread::Builder::new().name("nftables".to_owned()).spawn(move || drop(self));
     }
 
     /// Sends requests, and returns the first error. The kernel answers before the call to send returns.
@@ -81,6 +104,16 @@ impl Nftables {
             }
         }
     }
+}
+
+/// The `nlmsg_type` of each message in a datagram.
+fn message_kinds(mut datagram: &[u8]) -> impl Iterator<Item = c_int> {
+    std::iter::from_fn(move || {
+        let [a, b, c, d, kind @ ..] = *datagram.first_chunk::<6>()?;
+        let length = (u32::from_ne_bytes([a, b, c, d]) as usize).max(NFT_NLMSGHDR_LEN);
+        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(u16::from_ne_bytes(kind).into())
+    })
 }
 
 fn is_shortage(error: &io::Error) -> bool {

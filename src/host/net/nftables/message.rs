@@ -94,6 +94,11 @@ impl NftTable {
         self.request(libc::NFT_MSG_GETTABLE, 0, &[text(NFTA_TABLE_NAME, self.name)])
     }
 
+    pub(super) fn rule_dump(self, chain: &str) -> Vec<u8> {
+        let attributes = [text(NFTA_RULE_TABLE, self.name), text(NFTA_RULE_CHAIN, chain)];
+        self.request(libc::NFT_MSG_GETRULE, libc::NLM_F_DUMP, &attributes)
+    }
+
     pub(in crate::host) fn creation(self) -> Vec<u8> {
         self.request(libc::NFT_MSG_NEWTABLE, 0, &[text(NFTA_TABLE_NAME, self.name)])
     }
