@@ -14,13 +14,13 @@ use crate::swarm::eventually;
 
 const RUN: &str = "docker run --detach --stop-signal KILL --network job";
 
-/// Stands in for an iptables whose lock another program holds while /run/locked exists. Only vxmesh gets it.
+/// Stands in for an iptables-legacy whose lock another program holds while /run/locked exists, but only for vxmesh.
 const LOCKED_FOR_VXMESH: &str = r#"#!/bin/sh
 if [ -e /run/locked ] && [ "$1 $2" = "--wait 10" ]; then
     echo "Another app is currently holding the xtables lock." >&2
     exit 4
 fi
-PATH=${PATH#/run/bin:} exec iptables "$@"
+exec iptables-legacy "$@"
 "#;
 
 /// A host with the network `job`, and the sites a.test and other.test.
@@ -108,7 +108,9 @@ fn containers_get_all_their_names(docker: Docker) {
     assert!(lab.connects_at_once("--label vxmesh.allow=a.test", "a.test"));
 
     // Its own resolver is asked from within it, and the host's is not asked in its place.
-    assert!(!lab.connects_at_once("--dns 127.0.0.1", "private.test"));
+    // That also holds while dockerd takes longer to describe it than the first queries wait.
+    host.delay_starts();
+    assert!(!lab.connects_at_once("--dns 127.0.0.1 --env DESCRIPTION_DELAY=4", "private.test"));
     host.run("docker network create -d vxmesh --ipam-driver vxmesh --internal closed");
     host.run("docker run --detach --name own --network closed --dns 127.0.0.1 busybox sleep 1000");
     let namespace = File::open(host.file(&format!("/proc/{}/ns/net", lab.pid("own")))).unwrap();
@@ -156,10 +158,13 @@ mod long {
     #[test]
     #[ignore = "tests/long runs it"]
     fn nat_that_fails_for_a_moment_is_no_kernel_without_nat() {
-        need!(can_run());
+        need!(can_run().and_then(|()| support::tool("iptables-legacy")));
         let underlay = Underlay::new();
-        let host = Host::start(&underlay, 1);
+        let host = Host::without_engine(&underlay, 1);
+        host.choose_docker();
         replace(&host, "iptables", LOCKED_FOR_VXMESH);
+        host.start_docker();
+        host.run("tar -c -C /run/image . | docker import - busybox");
         host.run("touch /run/locked");
         let lab = Lab::on(&underlay, host);
         let host = &lab.host;

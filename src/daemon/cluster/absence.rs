@@ -20,6 +20,7 @@ use crate::daemon::shared::state::{CutOffContainer, DaemonState, StoredIdentity}
 use crate::host::error::Error;
 use crate::host::sandbox::interface::delete_interface;
 use crate::host::sandbox::netns;
+use crate::host::sandbox::scope::SandboxScope;
 use crate::host::thread_pools::blocking;
 
 const REJOIN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -135,7 +136,7 @@ impl Control {
             // The old node stays, and gets its TAPs back.
             self.mark_unopened();
             self.open_interfaces();
-            self.follow_up_endpoints();
+            self.follow_up_endpoints(SandboxScope::All);
             return Err(error);
         }
 
@@ -146,7 +147,7 @@ impl Control {
         }
 
         self.open_interfaces();
-        self.follow_up_endpoints();
+        self.follow_up_endpoints(SandboxScope::All);
         tracing::info!(
             "this host was removed for being offline too long, and has rejoined its cluster as a new member"
         );

@@ -17,6 +17,7 @@ use crate::daemon::shared::fan_out::fan_out;
 use crate::daemon::shared::peer_query::PeerQuery;
 use crate::daemon::shared::state::random;
 use crate::host::error::Error;
+use crate::host::sandbox::scope::SandboxScope;
 
 /// How long an update waits to hear which hosts serve Docker. It is done by then, and only a warning is at stake.
 const DOCKER_HOSTS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -125,7 +126,7 @@ impl Control {
         let routes = self.host_routes()?;
         let updated = self.decide(|node, now| node.update_network(now, &id, update, &routes));
         let network = updated.map_err(|e| self.blame_docker_bridge(e, &update.subnets_add))?;
-        self.sandboxes.sync();
+        self.sandboxes.sync(SandboxScope::All);
         tracing::info!(network = network.name, "network changed");
 
         let warnings = Vec::from_iter(self.warning_on_docker(&network, &update.subnets_add));

@@ -151,10 +151,10 @@ fn health_of<'a>(
     endpoint: &EndpointRecord,
     membership: &ServiceMembership,
 ) -> Option<&'a tables::Health> {
+    let health = state.node.tables.get_service(&membership.service)?.health.as_ref()?;
     let attachment = state.node.attachments.get(&endpoint.id)?;
     let is_unseen = matches!(attachment.sandbox, Sandbox::Tap(_)) || state.has_userspace_stack(attachment);
-    let is_checked = !is_unseen && !engine_decides_health(state, &endpoint.id);
-    state.node.tables.get_service(&membership.service)?.health.as_ref().filter(|_| is_checked)
+    (!is_unseen && !engine_decides_health(state, &endpoint.id)).then_some(health)
 }
 
 /// Docker runs a container's HEALTHCHECK itself. The service's check counts only for a labelled container that passes

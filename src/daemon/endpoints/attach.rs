@@ -32,6 +32,7 @@ use crate::host::sandbox::interface::{
 };
 use crate::host::sandbox::netns::{self, Namespace};
 use crate::host::sandbox::restarted;
+use crate::host::sandbox::scope::SandboxScope;
 
 /// Who asks for an attach.
 #[derive(Clone, Copy)]
@@ -125,7 +126,7 @@ impl Control {
             return Err(e);
         }
 
-        self.follow_up_endpoints();
+        self.follow_up_endpoints(SandboxScope::One(namespace.id()));
         // A rootless engine binds the container's published ports itself. Wait until the edge has let go of those that
         // it has forwarded to other hosts so far.
         self.await_port_release(&request);
@@ -538,12 +539,12 @@ impl Control {
         // The lock is released, since this waits for a worker to hand the TAP back.
         self.fd_store.release_tap(id);
         let tap = tap.and_then(PendingReply::wait);
-        if let Some(attachment) = attachment {
-            delete_interface(&attachment, &endpoint, tap);
+        if let Some(attachment) = &attachment {
+            delete_interface(attachment, &endpoint, tap);
         }
 
         self.forget(&endpoint);
-        self.follow_up_endpoints();
+        self.follow_up_endpoints(attachment.map_or(SandboxScope::All, |it| SandboxScope::One(it.namespace)));
         tracing::info!(endpoint = endpoint.name, "detached");
         Ok(())
     }

@@ -40,9 +40,10 @@ use crate::daemon::components::dns::Intercepted;
 pub(crate) use crate::daemon::components::edge::PublishedSocket;
 use crate::daemon::shared::state::random;
 use crate::host::error::Error;
-use crate::host::net::netlink::{InterfaceSetup, Netlink};
+use crate::host::net::netlink::{InterfaceChanges, InterfaceSetup, Netlink};
 use crate::host::sandbox::interface::{OpenedTap, one_per_family, open_tap, own_link};
 use crate::host::sandbox::netns::{self, Namespace};
+use crate::host::sandbox::scope::SandboxScope;
 use crate::host::storage::store::{ENGINE_NETWORK_SETTINGS, ENGINE_NETWORKS};
 
 /// How long an engine may take to configure an interface that it has moved into a container.
@@ -403,7 +404,7 @@ impl Control {
             return Err(Error::Failed("the daemon cannot see its network namespace".to_owned()));
         };
         self.record_namespace(id, namespace.id());
-        self.follow_up_endpoints();
+        self.follow_up_endpoints(SandboxScope::One(namespace.id()));
 
         let link = namespace.run(|| {
             let netlink = Netlink::open()?;
@@ -462,17 +463,17 @@ impl Control {
                 self.serve_dns_with_retry(identity, until);
             }
             let configured = namespace.run(|| await_configuration(attachment, endpoint, has_egress));
-            self.sandboxes.sync();
+            self.sandboxes.sync(SandboxScope::One(identity));
             configured
         })
     }
 
     /// Sets up the containers' DNS, and repeats that while it fails in `sandbox`.
     fn serve_dns_with_retry(&self, sandbox: NamespaceId, until: Instant) {
-        self.container_dns.serve();
+        self.container_dns.serve(SandboxScope::One(sandbox));
         while self.container_dns.failure(sandbox).is_some() && Instant::now() < until {
             thread::sleep(ENGINE_POLL_INTERVAL);
-            self.container_dns.serve();
+            self.container_dns.serve(SandboxScope::One(sandbox));
         }
     }
 
@@ -480,18 +481,23 @@ impl Control {
     /// That can take any time: Docker before 28 mounts the volumes first, and at its own start all containers at once.
     fn await_move(&self, id: &Id, attachment: &Attachment) -> Result<Option<Intercepted<'_>>, Error> {
         let began = Instant::now();
-        let keep_waiting = || {
-            let is_on_host = if_nametoindex(attachment.ifname.as_str()).is_ok();
-            if is_on_host {
-                // An engine that has died must not cost a thousand polls a second until it is back.
+        let is_on_host = || if_nametoindex(attachment.ifname.as_str()).is_ok();
+        // No event tells that the container's namespace is there. An engine that has died must not cost a thousand
+        // polls a second until it is back.
+        let keep_polling = || {
+            let goes_on = is_on_host();
+            if goes_on {
                 thread::sleep(ENGINE_POLL_INTERVAL.max(began.elapsed() / 10_000));
             }
-            is_on_host
+            goes_on
         };
 
         self.own.run(|| {
-            let held_queries = self.container_dns.intercept(*id, attachment, &keep_waiting);
-            while keep_waiting() {}
+            let changes = InterfaceChanges::of_links_and_routes();
+            let held_queries = self.container_dns.intercept(*id, attachment, &keep_polling);
+            while is_on_host() {
+                changes.wait(ENGINE_SETUP_TIMEOUT);
+            }
             Ok(held_queries)
         })
     }
@@ -533,31 +539,27 @@ impl Control {
     }
 }
 
-/// Waits for the engine to configure a container's interface: polls until it is up and, if the endpoint `has_egress`, a
+/// Waits for the engine to configure a container's interface: until it is up and, if the endpoint `has_egress`, a
 /// default route exists. Returns its final name, or `None` on timeout. Call this in the container's namespace.
 fn await_configuration(
     attachment: &Attachment,
     endpoint: &EndpointRecord,
     has_egress: bool,
 ) -> Result<Option<String>, Error> {
+    let changes = InterfaceChanges::of_links_and_routes();
     let netlink = Netlink::open()?;
     let until = Instant::now() + ENGINE_SETUP_TIMEOUT;
     loop {
-        let link = own_link(&netlink, attachment, endpoint)?;
-        let has_default_route = netlink.routes()?.iter().any(|route| route.destination.prefix_len() == 0);
-
-        if let Some(link) = link
+        if let Some(link) = own_link(&netlink, attachment, endpoint)?
             && link.up
-            && (!has_egress || has_default_route)
+            && (!has_egress || netlink.routes()?.iter().any(|route| route.destination.prefix_len() == 0))
         {
             // Set `noqueue`. The TAP's own ring holds the frames, so a qdisc would only cost memory and CPU time.
             netlink.without_qdisc(&link);
             return Ok(Some(link.name));
         }
 
-        if Instant::now() > until {
-            return Ok(None);
-        }
-        thread::sleep(ENGINE_POLL_INTERVAL);
+        let Some(left) = until.checked_duration_since(Instant::now()) else { return Ok(None) };
+        changes.wait(left);
     }
 }

@@ -21,6 +21,7 @@ use crate::host::error::Error;
 use crate::host::process::fd_store::FdKey;
 use crate::host::sandbox::interface::{OpenedTap, adjust, delete_interface, reopen};
 use crate::host::sandbox::netns;
+use crate::host::sandbox::scope::SandboxScope;
 
 pub(super) const MAX_RESTORE_THREADS: usize = 16;
 /// The plan is published after each batch of this many interfaces.
@@ -81,7 +82,7 @@ impl Control {
     /// Restores the containers' DNS sockets, and updates the interfaces of the `resumed` TAPs. Blocks, in each
     /// container's namespace.
     pub(in crate::daemon) fn restore_sandboxes(&self, resumed: &[ResumedTap]) {
-        self.container_dns.serve();
+        self.container_dns.serve(SandboxScope::All);
         self.fd_store.close_unclaimed();
         in_threads(resumed, |tap| self.adjust_interface(&tap.endpoint, tap.txqueuelen));
     }

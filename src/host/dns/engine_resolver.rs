@@ -26,7 +26,7 @@ use vxmesh_controlplane::node::{NamespaceId, Sandbox};
 use super::address::{OtherPorts, RESOLVER_IP};
 use super::client::DnsClient;
 use super::engine_port::{self, EngineRedirect, ResolverPorts};
-use super::framing::{read_message, write_message};
+use super::framing::{NO_ERROR_RCODE, rcode, read_message, write_message};
 use super::relayed_queries::{ENGINE_RESOLVER, FALLBACK_TIMEOUT, MAX_ENGINE_QUERIES, RelayedQueries, RelayedQuery};
 use super::sandbox_sockets::SandboxSocketOpener;
 use super::service::DnsResponder;
@@ -41,9 +41,6 @@ use crate::host::thread_pools::blocking;
 const ENGINE_TCP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest answer that the engine may give.
 const MAX_ENGINE_RESPONSE_SIZE: usize = 4096;
-/// The offset of RCODE's byte in the DNS header (RFC 1035, section 4.1.1).
-const DNS_RCODE_OFFSET: usize = 3;
-const NO_ERROR_RCODE: u8 = 0;
 /// Our RCODE for queries that the engine may know more about.
 const ENGINE_FALLBACK_RCODE: u8 = 5;
 /// How often a query looks whether the engine's port is open again. That takes about a millisecond.
@@ -139,10 +136,6 @@ impl EngineDnsSockets {
 /// Whether an answer of ours is final. After a refusal, the engine may know more.
 fn is_final(answer: &[u8]) -> bool {
     rcode(answer).is_some_and(|rcode| rcode != ENGINE_FALLBACK_RCODE)
-}
-
-fn rcode(answer: &[u8]) -> Option<u8> {
-    answer.get(DNS_RCODE_OFFSET).map(|byte| byte & 0xf)
 }
 
 /// Sends our answer to a query over UDP, or the query to the engine.

@@ -7,12 +7,12 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use vxmesh_controlplane::dns::aliases::Aliases;
 use vxmesh_controlplane::dns::forward::UPSTREAM_TOTAL_TIMEOUT;
-use vxmesh_controlplane::dns::gate::{GatedPort, NameGate, NameRefusal, ReviewedAnswer, as_server_failure};
-use vxmesh_controlplane::node::NodeState;
+use vxmesh_controlplane::dns::gate::{NameGate, NameRefusal, ReviewedAnswer, as_server_failure};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::workers::Dataplane;
 
 use super::client::DnsClient;
+use super::clients::{ClientPorts, DnsClients};
 
 /// `None` for a client whose rules do not concern names.
 type GatesByClient = BTreeMap<DnsClient, Option<Arc<NameGate>>>;
@@ -34,22 +34,27 @@ impl NameGates {
         self.dataplane.get_or_init(|| Arc::downgrade(dataplane));
     }
 
-    /// Rebuilds each client's gate from the rules of the node's endpoints.
-    pub(super) fn publish(&self, node: &NodeState) {
-        let mut gates = GatesByClient::new();
-        for (client, ClientPorts { ports, has_egress }) in ports_by_client(node) {
-            let gate = NameGate::new(ports).map(Arc::new);
-            // For a client without an entry, no query goes upstream.
-            if has_egress || gate.is_some() {
-                gates.insert(client, gate);
-            }
-        }
+    /// Rebuilds the gates of the clients that have changed since those `before`.
+    pub(super) fn publish(&self, clients: &DnsClients, before: &DnsClients) {
+        self.gates.send_if_modified(|gates| {
+            let mut has_new_mode = false;
+            for client in clients.changed_since(before) {
+                let ClientPorts { ports, has_egress } = clients.ports_of(&client);
+                let gate = NameGate::new(ports).map(Arc::new);
+                has_new_mode |= gate_of(gates, &client).map(mode) != gate.as_deref().map(mode);
 
-        self.aliases().retain(|client, _| gate_of(&gates, client).is_some());
-        self.gates.send_if_modified(|current| {
-            let before = std::mem::replace(current, gates);
-            !before.iter().filter_map(mode).eq(current.iter().filter_map(mode))
+                // For a client without an entry, no query goes upstream.
+                if has_egress || gate.is_some() {
+                    gates.insert(client, gate);
+                } else {
+                    gates.remove(&client);
+                }
+            }
+            has_new_mode
         });
+
+        let gates = self.gates.borrow();
+        self.aliases().retain(|client, _| gate_of(&gates, client).is_some());
     }
 
     fn aliases(&self) -> MutexGuard<'_, BTreeMap<DnsClient, Aliases>> {
@@ -114,37 +119,11 @@ impl NameGates {
     }
 }
 
-/// The switch's ports behind one DNS client.
-#[derive(Default)]
-struct ClientPorts {
-    ports: Vec<GatedPort>,
-    /// Whether the client has egress. An engine may have given its container egress that is not ours.
-    has_egress: bool,
-}
-
-/// Each attached endpoint counts for two clients: its sandbox, and itself.
-fn ports_by_client(node: &NodeState) -> BTreeMap<DnsClient, ClientPorts> {
-    let tables = &node.tables;
-    let mut clients: BTreeMap<DnsClient, ClientPorts> = BTreeMap::new();
-    for (id, attachment) in &node.attachments {
-        let Some(endpoint) = tables.get_endpoint(id) else { continue };
-        let Some(port) = tables.port(id) else { continue };
-        let Some(network) = tables.get_network(&endpoint.network) else { continue };
-
-        for client in [DnsClient::Sandbox(attachment.namespace), DnsClient::Endpoint(*id)] {
-            let entry = clients.entry(client).or_default();
-            entry.ports.push(GatedPort { port, internal: network.internal, policy: tables.endpoint_policy(id) });
-            entry.has_egress |= !network.internal || attachment.engine || endpoint.container.is_some();
-        }
-    }
-    clients
-}
-
 fn gate_of<'a>(gates: &'a GatesByClient, client: &DnsClient) -> Option<&'a NameGate> {
     gates.get(client)?.as_deref()
 }
 
 /// What the receivers of [`NameGates::gates`] wait for.
-fn mode<'a>((client, gate): (&'a DnsClient, &Option<Arc<NameGate>>)) -> Option<(&'a DnsClient, bool, bool)> {
-    gate.as_ref().map(|gate| (client, gate.is_pending(), gate.is_enforced()))
+fn mode(gate: &NameGate) -> (bool, bool) {
+    (gate.is_pending(), gate.is_enforced())
 }

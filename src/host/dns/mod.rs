@@ -19,14 +19,14 @@
 //! | `sk_lookup` | BPF sk_lookup, so that the sockets need not bind port 53 |
 //! | `service` | answers from what is published, forwards the rest |
 //! | `query_log` | the answers that were sent, for `flows --dns` |
-//! | `client` | who sends a query |
+//! | `client`, `clients` | who sends a query; which names each one sees |
 //! | `gates` | each client's rules about names; tells the data plane what an answer opens |
 //! | `lookup` | resolves a name as a container would |
 //! | `stub`, `container_files` | resolves a name inside a container, by its own resolv.conf; finds that file |
 //! | `oci_bundle` | finds that of a gVisor container |
 //! | `gateway_files` | a resolv.conf for each network, with its gateway |
 //! | `upstream` | one exchange with a resolver |
-//! | `framing` | the length prefix of DNS over TCP |
+//! | `framing` | the length prefix of DNS over TCP, and RCODE |
 //! | `resolv` | resolv.conf: the host's, read; a sandbox's, written and restored |
 //!
 //! All sockets are served on the daemon's runtime.
@@ -35,6 +35,7 @@ mod address;
 mod bridge;
 mod bridge_watch;
 mod client;
+mod clients;
 pub(crate) mod container_files;
 mod engine_names;
 mod engine_port;
@@ -74,6 +75,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use bridge::BridgeResolvers;
 use bridge_watch::BridgeWatch;
 pub(crate) use client::DnsClient;
+use clients::DnsClients;
 pub(crate) use container_files::ResolverFiles;
 pub(crate) use engine_names::{ComposeService, EngineContainer, EngineNames, JoinedNetwork, NameHolder};
 use engine_port::EngineRedirect;
@@ -85,7 +87,7 @@ use resolv::ResolvConfRecord;
 pub(crate) use resolv::{
     RESOLV_CONF_HEADER, followed_resolv_conf_path, host_resolvers, resolv_conf_path, sandbox_resolv_conf,
 };
-use service::{DnsResponder, OwnResolvers};
+use service::DnsResponder;
 use sockets::DnsServerTask;
 use stored::StoredSockets;
 pub(crate) use stub::{StubLookup, local_query, look_up_host, look_up_inside, look_up_within};
@@ -94,9 +96,9 @@ use tokio::sync::watch;
 use without_nat::ReplacementSockets;
 
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::dns::{DnsView, DnsZone, forward};
+use vxmesh_controlplane::dns::forward;
 use vxmesh_controlplane::node::{self, NamespaceId, Sandbox};
-use vxmesh_controlplane::tables::{Id, NetworkRecord, Tables};
+use vxmesh_controlplane::tables::{Id, Tables};
 use vxmesh_datapath::core::plan::PortId;
 
 use super::error::Error;
@@ -104,11 +106,8 @@ use super::kernel::bridging;
 use super::net::netlink::KernelEvents;
 use super::process::fd_store::FdStore;
 use super::sandbox::netns::{self, Namespace};
+use super::sandbox::scope::SandboxScope;
 use super::storage::store::{self, Store};
-
-/// The DNS client behind each TAP, and its network's MTU. On the host's own TAP, the gateway's address identifies the
-/// network.
-type DnsClientsByPort = BTreeMap<(PortId, Option<IpAddr>), (DnsClient, u16)>;
 
 /// The DNS server of all sandboxes.
 #[derive(Debug)]
@@ -119,7 +118,6 @@ pub(crate) struct DnsServer {
     served: Mutex<ServedSandboxes>,
     /// The engines' sandboxes that have our sockets, with those that no task serves yet. Lock this last.
     early: Mutex<BTreeMap<NamespaceId, Option<EarlySockets>>>,
-    ports: ArcSwap<DnsClientsByPort>,
     /// The configured resolvers; the host's if empty.
     resolvers: ArcSwap<Vec<SocketAddr>>,
     /// See [`host_resolvers`].
@@ -143,8 +141,10 @@ enum EarlySockets {
     InPlaceOfEngine(ReplacementSockets),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ServedSandboxes {
+    /// What each sandbox has needed at the last look.
+    wanted: BTreeMap<NamespaceId, SandboxDnsSpec>,
     servers: BTreeMap<NamespaceId, DnsServerTask>,
     /// The served sandboxes of container engines, each with a DNAT rule of ours.
     with_dnat_rule: BTreeMap<NamespaceId, Arc<EngineRedirect>>,
@@ -173,9 +173,8 @@ impl DnsServer {
         let names = DnsServer {
             service: Arc::default(),
             fd_store,
-            served: Mutex::new(ServedSandboxes { servers: BTreeMap::new(), with_dnat_rule: BTreeMap::new(), files }),
+            served: Mutex::new(ServedSandboxes { files, ..ServedSandboxes::default() }),
             early: Mutex::default(),
-            ports: ArcSwap::default(),
             resolvers: ArcSwap::default(),
             of_host: ArcSwap::default(),
             resolv_conf_error: ArcSwapOption::empty(),
@@ -233,29 +232,14 @@ impl DnsServer {
     /// Publishes all that answers depend on: the client behind each TAP, and each client's rules, its view (the zones
     /// of its networks) and its own upstream resolvers.
     pub(crate) fn publish(&self, node: &mut node::NodeState) {
-        let zones = node.tables.zones();
-        let AttachedClients { zones_by_client, mut by_port } = AttachedClients::of(node, &zones);
-        let mut views = views_of_attached(node, zones_by_client);
+        let clients = Arc::new(DnsClients::of(node));
 
-        // The host's own programs ask at the gateway of each network that is open to them.
-        if let Some(port) = node.tables.host_port() {
-            for (network, view) in views_of_host(&node.tables, &zones) {
-                let client = DnsClient::Programs(network.id);
-                let mtu = node.tables.mtu(network);
-                for pool in &network.pools {
-                    by_port.insert((port, Some(pool.gateway)), (client.clone(), mtu));
-                }
-                views.insert(client, view);
-            }
-        }
-
-        self.ports.store(Arc::new(by_port));
-        self.service.gates.publish(node);
-        self.service.engine_names.publish(node, &zones);
+        // A client's rules come before its view, without which it gets no answer.
+        self.service.gates.publish(&clients, &self.service.clients.load());
+        self.service.engine_names.publish(node, clients.clone());
         self.publish_known_names(&node.tables);
-        self.service.publish(views);
+        self.service.clients.store(clients);
         self.service.engine_names.publish_undecided_names(node);
-        self.service.set_own_resolvers(own_resolvers(node));
         self.update_pauses(node);
     }
 
@@ -272,8 +256,7 @@ impl DnsServer {
 
     /// Returns the DNS client behind a TAP, and its MTU.
     pub(crate) fn client_at(&self, port: PortId, gateway: IpAddr) -> Option<(DnsClient, u16)> {
-        let ports = self.ports.load();
-        ports.get(&(port, None)).or_else(|| ports.get(&(port, Some(gateway)))).cloned()
+        self.service.clients.load().at(port, gateway)
     }
 
     /// The counters of answered, forwarded and dropped queries.
@@ -281,31 +264,43 @@ impl DnsServer {
         self.service.counters()
     }
 
-    /// Serves DNS in these sandboxes, and in no other. Returns the reasons for failures. Blocks, in the sandboxes'
-    /// namespaces.
+    /// Serves DNS in the `wanted` sandboxes, and in no other of the `scope`. Returns the reasons for failures. Blocks,
+    /// in the sandboxes' namespaces.
     pub(crate) fn serve(
         &self,
         store: &Store,
         runtime: &Handle,
+        scope: SandboxScope,
         wanted: impl FnOnce() -> BTreeMap<NamespaceId, SandboxDnsSpec>,
     ) -> BTreeMap<NamespaceId, String> {
-        let mut served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
+        let served = &mut *self.served.lock().unwrap_or_else(PoisonError::into_inner);
         let wanted = wanted();
-        let mut unserved = self.sync_sandboxes(runtime, &mut served, &wanted);
-        unserved.extend(self.sync_files(store, &mut served, &wanted));
+        let mut unserved = self.sync_sandboxes(runtime, served, scope, &wanted);
+
+        // Sandboxes can share a file, so the others' needs count too.
+        let before = Vec::from_iter(served.wanted.extract_if(.., |id, _| scope.contains(id)).map(|(_, spec)| spec));
+        let changed_files: Option<Vec<PathBuf>> = matches!(scope, SandboxScope::One(_))
+            .then(|| before.iter().chain(wanted.values()).flat_map(|spec| &spec.files).cloned().collect());
+        served.wanted.extend(wanted);
+        let is_concerned = |path: &Path| {
+            changed_files.as_ref().is_none_or(|files| files.iter().any(|file| file.as_os_str() == path.as_os_str()))
+        };
+
+        unserved.extend(self.sync_files(store, served, &is_concerned));
         unserved
     }
 
-    /// Serves DNS in exactly the `wanted` sandboxes: closes the sockets of others, and opens those of new ones. Returns
-    /// the sandboxes that are not served, each with the reason.
+    /// Closes the sockets of the sandboxes in `scope` that are not `wanted`, and opens those of new ones. Returns the
+    /// sandboxes that are not served, each with the reason.
     fn sync_sandboxes(
         &self,
         runtime: &Handle,
         served: &mut ServedSandboxes,
+        scope: SandboxScope,
         wanted: &BTreeMap<NamespaceId, SandboxDnsSpec>,
     ) -> BTreeMap<NamespaceId, String> {
         let ServedSandboxes { servers, with_dnat_rule, .. } = served;
-        for (sandbox, server) in servers.extract_if(.., |id, _| !wanted.contains_key(id)) {
+        for (sandbox, server) in servers.extract_if(.., |id, _| scope.contains(id) && !wanted.contains_key(id)) {
             let redirect = with_dnat_rule.remove(&sandbox);
             self.stop_serving(sandbox, server, redirect);
         }
@@ -376,24 +371,24 @@ impl DnsServer {
         })
     }
 
-    /// Points the resolv.conf files of served sandboxes to our resolver, and restores those of others. Returns the
-    /// sandboxes whose file could not be written, each with the reason.
+    /// Of the resolv.conf files that are concerned, points those of served sandboxes to our resolver, and restores the
+    /// others. Returns the sandboxes whose file could not be written, each with the reason.
     fn sync_files(
         &self,
         store: &Store,
         served: &mut ServedSandboxes,
-        wanted: &BTreeMap<NamespaceId, SandboxDnsSpec>,
+        is_concerned: &dyn Fn(&Path) -> bool,
     ) -> BTreeMap<NamespaceId, String> {
-        let ServedSandboxes { servers, files, .. } = served;
-        let wanted = wanted.iter().filter(|(sandbox, _)| servers.contains_key(sandbox));
+        let ServedSandboxes { servers, files, wanted, .. } = served;
+        let wanted = wanted.iter().flat_map(|(id, spec)| spec.files.iter().map(move |path| (path, id)));
+        let wanted = wanted.filter(|(path, id)| is_concerned(path) && servers.contains_key(id));
         // By their bytes: this runs each second, and paths are slow to compare, component by component.
-        let mut missing: BTreeMap<&OsStr, NamespaceId> =
-            wanted.flat_map(|(id, wanted)| wanted.files.iter().map(|path| (path.as_os_str(), *id))).into_map();
+        let mut missing: BTreeMap<&OsStr, NamespaceId> = wanted.map(|(path, id)| (path.as_os_str(), *id)).into_map();
 
         // `files` records the files that we have written. One whose write an earlier daemon has left unfinished is
         // restored too, and written again below.
         let mut stale = Vec::new();
-        for (path, record) in files.iter_mut() {
+        for (path, record) in files.iter_mut().filter(|(path, _)| is_concerned(path)) {
             if missing.contains_key(path.as_os_str()) && !record.check_interrupted(path) {
                 missing.remove(path.as_os_str());
             } else {
@@ -401,7 +396,8 @@ impl DnsServer {
             }
         }
 
-        let mut unrestored = BTreeMap::new();
+        let mut unrestored = BTreeMap::clone(&self.unrestored.load());
+        unrestored.retain(|path, _| !is_concerned(path));
         for path in stale {
             if let Err(e) = resolv::restore(store, &path, files) {
                 unrestored.insert(path, e.to_string());
@@ -567,115 +563,4 @@ impl DnsServer {
 /// namespace.
 pub(crate) fn try_sockets() {
     drop(sockets::DnsSockets::open_new(None, OtherPorts::Open));
-}
-
-/// The DNS clients of the attached endpoints. Each endpoint is one, and so is each sandbox.
-#[derive(Default)]
-struct AttachedClients {
-    /// An endpoint has the zone of its network, and a sandbox those of all its endpoints.
-    zones_by_client: BTreeMap<DnsClient, Vec<Arc<DnsZone>>>,
-    by_port: DnsClientsByPort,
-}
-
-impl AttachedClients {
-    /// Lists who on this host can send DNS queries, and which zones each of them sees. `zones` has the zone of each
-    /// network, by the network's id.
-    ///
-    /// An endpoint asks its network's gateway, and sees that network's zone. A sandbox asks a socket of ours inside it,
-    /// and sees the zones of all its endpoints.
-    fn of(node: &node::NodeState, zones: &BTreeMap<Id, Arc<DnsZone>>) -> AttachedClients {
-        let tables = &node.tables;
-        // A gateway's answer must fit its network's MTU.
-        let mtus: BTreeMap<&Id, u16> =
-            zones.keys().filter_map(|id| Some((id, tables.mtu(tables.get_network(id)?)))).into_map();
-
-        let mut clients = AttachedClients::default();
-        for (id, attachment) in &node.attachments {
-            let Some(port) = tables.port(id) else { continue };
-            let Some(endpoint) = tables.get_endpoint(id) else { continue };
-            let Some(mtu) = mtus.get(&endpoint.network) else { continue };
-            let Some(zone) = zones.get(&endpoint.network) else { continue };
-
-            clients.add_endpoint(*id, port, *mtu, zone);
-            clients.add_zone_to_sandbox(attachment.namespace, zone);
-        }
-        clients
-    }
-
-    /// Adds an endpoint as a client, which is recognised by the switch port at which its queries arrive.
-    fn add_endpoint(&mut self, id: Id, port: PortId, mtu: u16, zone: &Arc<DnsZone>) {
-        let client = DnsClient::Endpoint(id);
-        // Only the host's own port is shared by several networks, and needs a gateway address in its key.
-        let gateway = None;
-        self.by_port.insert((port, gateway), (client.clone(), mtu));
-        self.zones_by_client.insert(client, vec![zone.clone()]);
-    }
-
-    /// Lets a sandbox see a zone. It is listed once, even if the sandbox has several endpoints on that network.
-    fn add_zone_to_sandbox(&mut self, sandbox: NamespaceId, zone: &Arc<DnsZone>) {
-        let zones = self.zones_by_client.entry(DnsClient::Sandbox(sandbox)).or_default();
-        if !zones.iter().any(|known| Arc::ptr_eq(known, zone)) {
-            zones.push(zone.clone());
-        }
-    }
-}
-
-/// Builds the DNS view of each attached container and VM: the names that it may resolve. Each of its zones has the
-/// names of one of its networks.
-fn views_of_attached(
-    node: &node::NodeState,
-    zones_by_client: BTreeMap<DnsClient, Vec<Arc<DnsZone>>>,
-) -> BTreeMap<DnsClient, DnsView> {
-    let mut engine_sandboxes = BTreeSet::new();
-    let mut domains: BTreeMap<NamespaceId, &str> = BTreeMap::new();
-    for attachment in node.attachments.values() {
-        if attachment.engine {
-            engine_sandboxes.insert(attachment.namespace);
-        }
-        if let Some(domain) = attachment.origin.as_ref().and_then(|origin| origin.domain.as_deref()) {
-            domains.insert(attachment.namespace, domain);
-        }
-    }
-
-    let subnets = node.tables.subnets();
-    let mut views = BTreeMap::new();
-    for (client, zones) in zones_by_client {
-        let view = DnsView::new(zones, subnets.clone());
-        let view = match &client {
-            // A VM, which asks at its network's gateway.
-            DnsClient::Endpoint(_) => view.of_machine(),
-            // A container whose engine has a resolver too, which gets the queries that ours refuses.
-            DnsClient::Sandbox(sandbox) if engine_sandboxes.contains(sandbox) => view.of_engine(),
-            // Any other container, which may have a search domain.
-            DnsClient::Sandbox(sandbox) => view.in_domain(domains.get(sandbox).copied()),
-            _ => view,
-        };
-        views.insert(client, view);
-    }
-    views
-}
-
-/// The upstream resolvers of the sandboxes that have their own, and of all that dockerd has described.
-fn own_resolvers(node: &node::NodeState) -> BTreeMap<DnsClient, OwnResolvers> {
-    let mut by_client = BTreeMap::new();
-    for (id, attachment) in &node.attachments {
-        let has_container = || node.tables.get_endpoint(id).is_some_and(|endpoint| endpoint.container.is_some());
-        if attachment.resolvers.is_empty() && !(attachment.engine && has_container()) {
-            continue;
-        }
-
-        // We would ask ourselves.
-        let others = attachment.resolvers.iter().copied().filter(|ip| *ip != RESOLVER_IP);
-        let own = OwnResolvers { addresses: others.map(forward::at).collect(), is_of_engine: attachment.engine };
-        by_client.insert(DnsClient::Sandbox(attachment.namespace), own);
-    }
-    by_client
-}
-
-/// For each network that the host reaches: the names that its gateway gives to the host.
-fn views_of_host<'a>(tables: &'a Tables, zones: &BTreeMap<Id, Arc<DnsZone>>) -> Vec<(&'a NetworkRecord, DnsView)> {
-    let open = tables.open_to_host();
-    let open: Vec<_> = open.into_iter().filter_map(|(id, network)| Some((network, zones.get(id)?))).collect();
-    let all: Vec<_> = open.iter().map(|(_, zone)| (*zone).clone()).collect();
-    open.into_iter().map(|(network, own)| (network, DnsView::new(all.clone(), tables.subnets()).of_host(own))).collect()
 }

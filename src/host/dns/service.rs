@@ -5,33 +5,37 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
 use tokio::time::{timeout, timeout_at};
-use vxmesh_controlplane::dns::forward::{DnsForwarder, PendingDnsQuery, UpstreamAttempt, UpstreamOutcome};
+use vxmesh_controlplane::dns::forward::{self, DnsForwarder, PendingDnsQuery, UpstreamAttempt, UpstreamOutcome};
 use vxmesh_controlplane::dns::gate::NameRefusal;
 use vxmesh_controlplane::dns::{self, DnsTransport, DnsVerdict, DnsView, KnownNameSets};
 use vxmesh_datapath::core::Now;
 
+use super::address::RESOLVER_IP;
 use super::bridge::{BridgeResolvers, is_podman_query};
 use super::client::DnsClient;
-use super::engine_names::{DESCRIPTION_TIMEOUT, EngineNames};
+use super::clients::DnsClients;
+use super::engine_names::EngineNames;
+use super::framing::{NO_ERROR_RCODE, rcode};
 use super::gates::NameGates;
 use super::query_log::DnsQueryLog;
 use super::sandbox_sockets::SandboxSocketOpener;
 use super::upstream;
 
+/// How long a query waits for [`DnsResponder::needs_description`]. By then, glibc has asked again.
+const UNDESCRIBED_QUERY_TIMEOUT: Duration = Duration::from_secs(6);
+
 /// Answers queries. Lives as long as the daemon.
 #[derive(Debug)]
 pub(crate) struct DnsResponder {
-    views: ArcSwap<BTreeMap<DnsClient, DnsView>>,
+    pub(super) clients: ArcSwap<DnsClients>,
     /// The names of all networks, which are never forwarded upstream, where somebody else may own them. They are apart
-    /// from the views, because each new container in the cluster adds one.
+    /// from the clients, because each new container in the cluster adds one.
     known_names: ArcSwap<KnownNameSets>,
-    /// The clients that have upstream resolvers of their own, and all that dockerd has described.
-    own_resolvers: watch::Sender<BTreeMap<DnsClient, OwnResolvers>>,
     /// Docker's containers in which its resolver gets no query. Locked only briefly.
     replaced: Mutex<BTreeMap<DnsClient, Arc<ReplacedResolver>>>,
     pub(crate) gates: NameGates,
@@ -53,14 +57,6 @@ pub(crate) struct DnsResponder {
     upstream_silent: AtomicU64,
 }
 
-/// The upstream resolvers that a container was started with.
-#[derive(Debug)]
-pub(super) struct OwnResolvers {
-    pub(super) addresses: Vec<SocketAddr>,
-    /// Whether the container is Docker's, whose resolver asks them from within the container.
-    pub(super) is_of_engine: bool,
-}
-
 /// A container in which we do the work of Docker's resolver: see `without_nat`.
 #[derive(Debug)]
 pub(super) struct ReplacedResolver {
@@ -78,12 +74,20 @@ struct UpstreamChoice {
     within: Option<Arc<ReplacedResolver>>,
 }
 
+impl UpstreamChoice {
+    fn of(addresses: &[IpAddr], within: Option<Arc<ReplacedResolver>>) -> UpstreamChoice {
+        // We would ask ourselves.
+        let others = addresses.iter().copied().filter(|ip| *ip != RESOLVER_IP);
+        let resolvers: Vec<SocketAddr> = others.map(forward::at).collect();
+        UpstreamChoice { within: within.filter(|_| !resolvers.is_empty()), resolvers }
+    }
+}
+
 impl Default for DnsResponder {
     fn default() -> DnsResponder {
         DnsResponder {
-            views: ArcSwap::default(),
+            clients: ArcSwap::default(),
             known_names: ArcSwap::default(),
-            own_resolvers: watch::Sender::default(),
             replaced: Mutex::default(),
             gates: NameGates::default(),
             engine_names: EngineNames::default(),
@@ -104,18 +108,13 @@ impl Default for DnsResponder {
 }
 
 impl DnsResponder {
-    /// Replaces each client's view.
-    pub(crate) fn publish(&self, views: BTreeMap<DnsClient, DnsView>) {
-        self.views.store(views.into());
-    }
-
     pub(super) fn set_known_names(&self, names: KnownNameSets) {
         self.known_names.store(Arc::new(names));
     }
 
     /// A client's view, with the known names unless the client is a program of the host.
     fn view(&self, client: &DnsClient) -> Option<DnsView> {
-        let view = self.views.load().get(client)?.clone();
+        let view = self.clients.load().view(client)?;
         if matches!(client, DnsClient::Programs(_)) {
             return Some(view);
         }
@@ -127,30 +126,29 @@ impl DnsResponder {
         self.forwarder().set_upstreams(upstreams);
     }
 
-    pub(super) fn set_own_resolvers(&self, resolvers: BTreeMap<DnsClient, OwnResolvers>) {
-        self.own_resolvers.send_replace(resolvers);
-    }
-
-    /// Waits until it is known whether a Docker container has resolvers of its own, but not for a silent dockerd.
-    pub(super) async fn await_own_resolvers(&self, client: &DnsClient) {
-        let mut receiver = self.own_resolvers.subscribe();
-        _ = timeout(DESCRIPTION_TIMEOUT, receiver.wait_for(|all| all.contains_key(client))).await;
-    }
-
     fn choose_upstream(&self, client: &DnsClient) -> UpstreamChoice {
-        let all = self.own_resolvers.borrow();
-        let Some(own) = all.get(client).filter(|own| !own.addresses.is_empty()) else {
-            return UpstreamChoice::default();
-        };
-        if !own.is_of_engine {
-            return UpstreamChoice { resolvers: own.addresses.clone(), within: None };
+        let DnsClient::Sandbox(sandbox) = client else { return UpstreamChoice::default() };
+        let stored = self.clients.load().own_resolvers(*sandbox);
+        if let Some(own) = stored.as_ref().filter(|own| !own.is_of_engine) {
+            return UpstreamChoice::of(&own.addresses, None);
         }
 
         // Rules believe no resolver that a container of Docker has chosen.
-        match self.replaced_resolver(client).filter(|_| !self.gates.confines(client)) {
-            Some(replaced) => UpstreamChoice { resolvers: own.addresses.clone(), within: Some(replaced) },
-            None => UpstreamChoice::default(),
-        }
+        let Some(replaced) = self.replaced_resolver(client).filter(|_| !self.gates.confines(client)) else {
+            return UpstreamChoice::default();
+        };
+        let addresses = self.engine_names.own_resolvers(*sandbox).or(stored.map(|own| own.addresses));
+        UpstreamChoice::of(&addresses.unwrap_or_default(), Some(replaced))
+    }
+
+    /// Whether a query must wait until dockerd has described the container whose resolver we replace. That container
+    /// may have links, and resolvers of its own, whose names the host's must not see. Names of the cluster do not wait.
+    pub(super) fn needs_description(&self, client: &DnsClient, message: &[u8]) -> bool {
+        let DnsClient::Sandbox(sandbox) = client else { return false };
+        let is_undescribed = self.replaced().contains_key(client)
+            && self.clients.load().own_resolvers(*sandbox).is_none()
+            && self.engine_names.own_resolvers(*sandbox).is_none();
+        is_undescribed && self.answer_without_links(client, message).as_deref().and_then(rcode) != Some(NO_ERROR_RCODE)
     }
 
     pub(super) fn replaced(&self) -> MutexGuard<'_, BTreeMap<DnsClient, Arc<ReplacedResolver>>> {
@@ -286,6 +284,12 @@ impl DnsResponder {
 
     /// Answers a message, if need be from upstream. `None` if it gets no answer.
     pub(super) async fn resolve(&self, client: &DnsClient, transport: DnsTransport, message: &[u8]) -> Option<Vec<u8>> {
+        if let DnsClient::Sandbox(sandbox) = client
+            && self.needs_description(client, message)
+        {
+            timeout(UNDESCRIBED_QUERY_TIMEOUT, self.engine_names.await_own_resolvers(*sandbox)).await.ok()?;
+        }
+
         match self.decide(client, transport, message) {
             DnsVerdict::Answer(answer) => Some(answer),
             DnsVerdict::Forward(query) => Some(match self.begin(client.clone(), query) {

@@ -34,6 +34,8 @@ pub(crate) const LOOPBACK_UDP_TRANSPORT: DnsTransport = DnsTransport::Datagram(M
 pub(crate) const DNS_QUERY_BATCH: usize = 16;
 /// TCP connections per sandbox. Others wait in the listen backlog.
 const MAX_DNS_TCP_CONNECTIONS: usize = 16;
+/// Queries per sandbox that wait for its container's description. Further ones are dropped, and asked again.
+const MAX_HELD_QUERIES: usize = 64;
 /// How long a connection may take to bring a query, or to take an answer.
 const DNS_TCP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after a socket error, such as EMFILE from accept(2).
@@ -235,6 +237,7 @@ async fn serve_udp(service: &DnsResponder, container: &DnsClient, udp: &DnsUdpSo
     // The extra byte shows that a query is too long.
     let mut buffer = vec![0; MAX_DNS_QUERY_LEN + 1];
     let mut awaiting_upstream = FuturesUnordered::new();
+    let mut awaiting_description = FuturesUnordered::new();
     let mut shutdown = service.watch_shutdown();
     loop {
         let is_ending = *shutdown.borrow_and_update();
@@ -248,6 +251,7 @@ async fn serve_udp(service: &DnsResponder, container: &DnsClient, udp: &DnsUdpSo
                 let (answer, source): (Vec<u8>, SocketAddr) = answered;
                 udp.send(&answer, source);
             }
+            Some(()) = awaiting_description.next() => {}
             ready = udp.socket.readable(), if !is_ending => {
                 // A lasting error must not make this loop spin.
                 if ready.is_err() {
@@ -255,8 +259,12 @@ async fn serve_udp(service: &DnsResponder, container: &DnsClient, udp: &DnsUdpSo
                 }
                 for _ in 0..DNS_QUERY_BATCH {
                     let Ok((len, source)) = udp.socket.try_recv_from(&mut buffer) else { break };
-                    let for_upstream = answer_unless_for_upstream(service, container, udp, &buffer[..len], source);
-                    if let Some(query) = for_upstream {
+                    let query = &buffer[..len];
+                    if service.needs_description(container, query) {
+                        if awaiting_description.len() < MAX_HELD_QUERIES {
+                            awaiting_description.push(answer_later(service, container, udp, query.to_vec(), source));
+                        }
+                    } else if let Some(query) = answer_unless_for_upstream(service, container, udp, query, source) {
                         awaiting_upstream.push(async move { (query.forward(LOOPBACK_UDP_TRANSPORT).await, source) });
                     }
                 }
@@ -264,6 +272,19 @@ async fn serve_udp(service: &DnsResponder, container: &DnsClient, udp: &DnsUdpSo
                 yield_now().await;
             }
         }
+    }
+}
+
+/// Answers a query that [needs its container's description](DnsResponder::needs_description).
+async fn answer_later(
+    service: &DnsResponder,
+    container: &DnsClient,
+    udp: &DnsUdpSocket,
+    query: Vec<u8>,
+    source: SocketAddr,
+) {
+    if let Some(answer) = service.resolve(container, LOOPBACK_UDP_TRANSPORT, &query).await {
+        udp.send(&answer, source);
     }
 }
 

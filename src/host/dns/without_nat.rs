@@ -77,8 +77,8 @@ impl ReplacementSockets {
         let service = service.clone();
         Ok(DnsServerTask::start(runtime, async move {
             until_labels_are_read.await;
-            // Only the description has the container's links and its `--dns`.
-            tokio::join!(service.engine_names.await_description(identity), service.await_own_resolvers(&client));
+            // Only the description has the container's links, which come before the cluster's names.
+            service.engine_names.await_description(identity).await;
             sockets.serve(service, client).await;
         }))
     }

@@ -6,6 +6,7 @@
 //! | `netns_paths` | whether a namespace is deleted, or only out of this daemon's sight |
 //! | [`restarted`] | finds a restarted container's namespace |
 //! | `container_id` | which container of Docker runs in a namespace |
+//! | `scope` | one sandbox, or all |
 //! | `sockets` | sockets inside containers |
 //! | `tx_stats`, `socket_count` | what a container's interface has sent and dropped; how many raw sockets it has |
 //! | `big_tcp` | probes the kernel for BIG TCP |
@@ -16,6 +17,7 @@ pub mod interface;
 pub mod netns;
 pub(crate) mod netns_paths;
 pub mod restarted;
+pub(crate) mod scope;
 pub(crate) mod socket_count;
 pub(crate) mod sockets;
 pub(crate) mod tx_stats;

@@ -123,6 +123,8 @@ cat >/run/bin/slow <<END
 #!/bin/sh
 case " \$* " in *" create "*)
     delay=\$(grep -os 'START_DELAY=[0-9]*' config.json) && touch /run/late-\$\$ && sleep \${delay#*=} ;;
+*" start "*)
+    delay=\$(grep -os 'DESCRIPTION_DELAY=[0-9]*' config.json) && $(command -v runc) "\$@" && exec sleep \${delay#*=} ;;
 esac
 exec $(command -v runc) "\$@"
 END
@@ -306,7 +308,8 @@ impl Host {
     }
 
     /// From now on, the variable `START_DELAY` delays a container's start by that many seconds. Before Docker 28, that
-    /// is between Join and the move of the interface, as for a slow volume.
+    /// is between Join and the move of the interface, as for a slow volume. `DESCRIPTION_DELAY` comes after the start
+    /// of its process, and before dockerd describes it.
     pub fn delay_starts(&self) {
         self.run(SLOW_RUNC);
     }

@@ -13,6 +13,7 @@ use crate::api::EnforcementReport;
 use crate::daemon::Control;
 use crate::daemon::shared::docker_bridge::bridged_endpoints;
 use crate::daemon::shared::peer_query::PeerQuery;
+use crate::host::sandbox::scope::SandboxScope;
 
 /// What the hosts say of some containers.
 #[derive(Default)]
@@ -41,7 +42,7 @@ impl Control {
     /// Puts this host's rules in force in its containers' namespaces, and reports on the containers that have any.
     /// Blocks.
     pub(in crate::daemon) fn enforce_rules_here(&self) -> Vec<EnforcementReport> {
-        self.sandboxes.sync();
+        self.sandboxes.sync(SandboxScope::All);
 
         // Ingress rules also close a container on a bridge to our containers, which reach it through the edge process.
         let has_guarded = {

@@ -16,6 +16,7 @@ use crate::host::dns::{DnsServer, GatewayResolvConfs, NetworkGateways, SandboxDn
 use crate::host::error::Error;
 use crate::host::sandbox::interface::one_per_family;
 use crate::host::sandbox::netns;
+use crate::host::sandbox::scope::SandboxScope;
 
 /// A sandbox whose queries wait for us. If it is not served when this is dropped, its engine gets them back.
 pub(in crate::daemon) struct Intercepted<'a> {
@@ -48,7 +49,7 @@ impl ContainerDns {
     /// As [`ContainerDns::serve`], and follows the host's resolvers and the networks.
     pub(in crate::daemon) fn refresh(&self) -> Result<(), Error> {
         self.shared.dns.reload_resolvers();
-        self.serve();
+        self.serve(SandboxScope::All);
         self.write_gateway_files()
     }
 
@@ -64,19 +65,22 @@ impl ContainerDns {
         files.sync(networks)
     }
 
-    /// Sets up DNS in every sandbox that needs it, removes it from all others, and records failures. Blocks, in the
-    /// sandboxes' namespaces.
-    pub(in crate::daemon) fn serve(&self) {
+    /// Sets up DNS in each sandbox of `scope` that needs it, removes it from the others there, and records failures.
+    /// Blocks, in the sandboxes' namespaces.
+    pub(in crate::daemon) fn serve(&self, scope: SandboxScope) {
         let DaemonShared { dns, store, runtime, .. } = &*self.shared;
-        let unserved = dns.serve(store, runtime, || self.wanted());
-        *locked(&self.unserved) = unserved;
+        let failures = dns.serve(store, runtime, scope, || self.wanted(scope));
+
+        let mut unserved = locked(&self.unserved);
+        unserved.retain(|sandbox, _| !scope.contains(sandbox));
+        unserved.extend(failures);
     }
 
     /// Lists the sandboxes in which to serve DNS, those with an attached endpoint, each with its resolv.conf files.
-    fn wanted(&self) -> BTreeMap<NamespaceId, SandboxDnsSpec> {
+    fn wanted(&self, scope: SandboxScope) -> BTreeMap<NamespaceId, SandboxDnsSpec> {
         let state = self.shared.lock();
         let mut wanted: BTreeMap<NamespaceId, SandboxDnsSpec> = BTreeMap::new();
-        for (id, attachment) in &state.node.attachments {
+        for (id, attachment) in state.node.attachments.iter().filter(|(_, it)| scope.contains(&it.namespace)) {
             // There is no namespace to put a socket in for a VM, nor for an interface that its engine has not yet moved
             // out of the daemon's namespace.
             let elsewhere = match attachment.engine {

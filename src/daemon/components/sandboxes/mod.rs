@@ -45,6 +45,7 @@ use crate::host::net::address_filter::KeptFilter;
 use crate::host::net::netlink::{KernelLink, Netlink, ReplyNeeds, ReplyPorts, WayOut};
 use crate::host::sandbox::interface::own_link;
 use crate::host::sandbox::netns;
+use crate::host::sandbox::scope::SandboxScope;
 
 /// Sandboxes that one refresh visits in turn. Each costs a thread in the container's namespace.
 const VISITS_PER_REFRESH: usize = 16;
@@ -188,9 +189,9 @@ impl SandboxVisitor {
         }
     }
 
-    /// Visits the sandboxes whose needs have changed, or are not met yet. Blocks.
-    pub(in crate::daemon) fn sync(&self) {
-        self.visit_due(&mut locked(&self.known));
+    /// Visits the sandboxes of `scope` whose needs have changed, and all whose needs are not met yet. Blocks.
+    pub(in crate::daemon) fn sync(&self, scope: SandboxScope) {
+        self.visit_due(&mut locked(&self.known), scope);
     }
 
     /// As [`SandboxVisitor::sync`], and visits a sandbox whose interfaces may have changed. Blocks.
@@ -199,7 +200,7 @@ impl SandboxVisitor {
         if let Some(sandbox) = known.get_mut(&namespace) {
             sandbox.is_complete = false;
         }
-        self.visit_due(&mut known);
+        self.visit_due(&mut known, SandboxScope::One(namespace));
     }
 
     /// Visits the sandbox of an endpoint that its engine has just described, if it has rules or was paused. Blocks.
@@ -219,7 +220,7 @@ impl SandboxVisitor {
     /// Visits all sandboxes once, for what an earlier daemon has left and nothing needs now. Blocks.
     pub(in crate::daemon) fn clean_up_after_restart(&self) {
         let open = self.open_targets();
-        for (id, needs) in self.needs() {
+        for (id, needs) in self.needs(SandboxScope::All) {
             let is_guarded = self.has_guard(&needs);
 
             // 0.10 adds rules for replies to each later interface that it configures, where they lead around a VPN.
@@ -244,7 +245,7 @@ impl SandboxVisitor {
         if self.shared.options.docker.is_some() {
             locked(&self.host_filter).inherit();
         }
-        self.sync();
+        self.sync(SandboxScope::All);
     }
 
     /// Whether a sandbox of Docker has routing rules or a filter for its bridges, or that cannot be told. Blocks.
@@ -266,7 +267,7 @@ impl SandboxVisitor {
     pub(in crate::daemon) fn has_work(&self) -> bool {
         let has_no_known = self.known.try_lock().is_ok_and(|known| known.is_empty());
         let has_no_downed = self.downed_links.try_lock().is_ok_and(|links| !links.has_work(&self.shared));
-        !(has_no_known && has_no_downed && self.needs().values().all(SandboxNeeds::is_empty))
+        !(has_no_known && has_no_downed && self.needs(SandboxScope::All).values().all(SandboxNeeds::is_empty))
     }
 
     /// As [`SandboxVisitor::sync`], and visits the next sandboxes in turn. Call this once a second.
@@ -292,14 +293,14 @@ impl SandboxVisitor {
         for sandbox in in_turn.into_iter().take(VISITS_PER_REFRESH) {
             sandbox.is_complete = false;
         }
-        self.visit_due(&mut known);
+        self.visit_due(&mut known, SandboxScope::All);
     }
 
-    /// Updates each sandbox's needs, visits those that are not complete, and reports the problems of all.
-    fn visit_due(&self, known: &mut BTreeMap<NamespaceId, KnownSandbox>) {
-        let mut all = self.needs();
+    /// Updates the needs of the sandboxes in `scope`, visits all that are not complete, and reports their problems.
+    fn visit_due(&self, known: &mut BTreeMap<NamespaceId, KnownSandbox>, scope: SandboxScope) {
+        let mut all = self.needs(scope);
         all.retain(|id, needs| !needs.is_empty() || known.contains_key(id));
-        for (id, left) in known.extract_if(.., |id, _| !all.contains_key(id)) {
+        for (id, left) in known.extract_if(.., |id, _| scope.contains(id) && !all.contains_key(id)) {
             withdraw_guard(id, &left);
         }
 
@@ -367,11 +368,11 @@ impl SandboxVisitor {
         }
     }
 
-    /// What each container on this host needs. A VM gets its routes by DHCP and router advertisements.
-    fn needs(&self) -> BTreeMap<NamespaceId, SandboxNeeds> {
+    /// What each container of `scope` needs. A VM gets its routes by DHCP and router advertisements.
+    fn needs(&self, scope: SandboxScope) -> BTreeMap<NamespaceId, SandboxNeeds> {
         let state = self.shared.lock();
         let mut sandboxes: BTreeMap<NamespaceId, Vec<(&EndpointRecord, &Attachment)>> = BTreeMap::new();
-        for (id, attachment) in &state.node.attachments {
+        for (id, attachment) in state.node.attachments.iter().filter(|(_, it)| scope.contains(&it.namespace)) {
             if let Some(endpoint) = state.node.tables.get_endpoint(id)
                 && attachment.namespace != self.shared.own.id()
                 && !matches!(attachment.sandbox, Sandbox::Tap(_))

@@ -72,6 +72,7 @@ impl DockerDriver {
             service: service.filter(|_| is_on_ours),
             compose_service: container.compose_service(),
             networks,
+            resolvers: container.resolvers(),
         }
     }
 
@@ -85,6 +86,7 @@ impl DockerDriver {
             service,
             compose_service: container.compose_service(),
             networks: networks.map(|(name, settings)| self.joined_network(&container, name, settings)).collect(),
+            resolvers: container.resolvers(),
         })
     }
 

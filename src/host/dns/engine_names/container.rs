@@ -15,6 +15,8 @@ pub(crate) struct EngineContainer {
     pub(crate) compose_service: Option<ComposeService>,
     /// In the order of Docker's resolver.
     pub(crate) networks: Vec<JoinedNetwork>,
+    /// Those of `--dns`.
+    pub(crate) resolvers: Vec<IpAddr>,
 }
 
 /// A service of a Compose file.

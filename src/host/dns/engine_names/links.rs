@@ -52,14 +52,14 @@ impl EngineNames {
 
     fn link_answer(&self, sandbox: NamespaceId, query: &[u8]) -> Option<LinkAnswer> {
         let described = self.described.borrow();
-        let sandboxes = self.sandboxes.load();
-        let ours: Vec<&EndpointZone> = sandboxes.get(&sandbox)?.iter().collect();
-        let client = ours.iter().find_map(|our| described.by_endpoint.get(&our.endpoint))?;
+        let endpoints = self.endpoints_in(sandbox);
+        let client = described.container_of(&endpoints)?;
         if client.networks.iter().all(|network| network.links.is_empty()) {
             return None;
         }
 
         let name = name_in_address_query(query)?;
+        let ours = Vec::from_iter(&endpoints);
         let with_name = networks_with_name(client, &ours, &name);
         let mut is_target_down = false;
         for network in &client.networks {

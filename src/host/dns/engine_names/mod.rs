@@ -20,17 +20,18 @@ use arc_swap::ArcSwap;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::dns::name_in_address_query;
 use vxmesh_controlplane::dns::stub::StubReply;
-use vxmesh_controlplane::dns::{DnsZone, name_in_address_query};
 use vxmesh_controlplane::node::{NamespaceId, NodeState};
 use vxmesh_controlplane::rotation::Rotation;
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
 
 pub(crate) use self::container::{ComposeService, EngineContainer, JoinedNetwork};
 use self::link_targets::LinkTargets;
+use super::clients::{DnsClients, EndpointZone};
 
 /// How long a query waits for a dockerd that is silent. musl asks again after 2.5 s.
-pub(super) const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A container that has a name on one of Docker's own networks.
 #[derive(Clone, Debug)]
@@ -39,16 +40,12 @@ pub(crate) struct NameHolder {
     pub(crate) network: String,
 }
 
-/// One of our endpoints in a sandbox.
-#[derive(Debug)]
-struct EndpointZone {
-    endpoint: Id,
-    zone: Arc<DnsZone>,
+impl EndpointZone {
     /// Whether the network has a place in the order of Docker's resolver. One of `vxmesh attach` has none, and Swarm's
     /// always come first.
-    is_ordered: bool,
-    /// Whether dockerd has made the endpoint, and will describe it.
-    is_of_engine: bool,
+    fn is_ordered(&self) -> bool {
+        self.is_of_engine && !self.zone.is_of_swarm()
+    }
 }
 
 /// What dockerd has described.
@@ -73,7 +70,7 @@ struct DescribedContainers {
 #[derive(Debug)]
 pub(crate) struct EngineNames {
     described: watch::Sender<DescribedContainers>,
-    sandboxes: ArcSwap<BTreeMap<NamespaceId, Vec<EndpointZone>>>,
+    clients: ArcSwap<DnsClients>,
     /// This host's endpoints that take no new clients.
     out_of_rotation: ArcSwap<BTreeMap<Id, Rotation>>,
     /// From [`NodeState::withheld_addresses`].
@@ -85,7 +82,7 @@ impl Default for EngineNames {
     fn default() -> EngineNames {
         EngineNames {
             described: watch::Sender::default(),
-            sandboxes: ArcSwap::default(),
+            clients: ArcSwap::default(),
             out_of_rotation: ArcSwap::default(),
             withheld_addresses: ArcSwap::default(),
             started: Instant::now(),
@@ -145,27 +142,12 @@ impl EngineNames {
         });
     }
 
-    /// Replaces the zones of each sandbox. `zones` has them by the network's id.
-    pub(super) fn publish(&self, node: &NodeState, zones: &BTreeMap<Id, Arc<DnsZone>>) {
-        let mut sandboxes: BTreeMap<NamespaceId, Vec<EndpointZone>> = BTreeMap::new();
-        let mut out_of_rotation = BTreeMap::new();
-        for (id, attachment) in &node.attachments {
-            let Some(endpoint) = node.tables.get_endpoint(id) else { continue };
-            let Some(zone) = zones.get(&endpoint.network) else { continue };
-            if !node.tables.takes_new_clients(endpoint) {
-                out_of_rotation.insert(*id, node.tables.rotation(endpoint));
-            }
+    pub(super) fn publish(&self, node: &NodeState, clients: Arc<DnsClients>) {
+        let tables = &node.tables;
+        let out_of_rotation = tables.endpoints_here().filter(|endpoint| !tables.takes_new_clients(endpoint));
+        let out_of_rotation = out_of_rotation.map(|endpoint| (endpoint.id, tables.rotation(endpoint))).into_map();
 
-            let is_ordered = attachment.engine && !zone.is_of_swarm();
-            let endpoints = sandboxes.entry(attachment.namespace).or_default();
-            endpoints.push(EndpointZone {
-                endpoint: *id,
-                zone: zone.clone(),
-                is_ordered,
-                is_of_engine: attachment.engine,
-            });
-        }
-        self.sandboxes.store(Arc::new(sandboxes));
+        self.clients.store(clients);
         self.out_of_rotation.store(Arc::new(out_of_rotation));
         self.withheld_addresses.store(Arc::new(node.withheld_addresses()));
     }
@@ -197,8 +179,8 @@ impl EngineNames {
             return false;
         }
         let Some(name) = name_in_address_query(query) else { return false };
-        let sandboxes = self.sandboxes.load();
-        let ours = endpoints_that_may_yield(&sandboxes, sandbox, &name);
+        let endpoints = self.endpoints_in(sandbox);
+        let ours = endpoints_that_may_yield(&endpoints, &name);
         let Some(client) = ours.first().and_then(|first| described.by_endpoint.get(&first.endpoint)) else {
             return false;
         };
@@ -247,6 +229,18 @@ impl EngineNames {
         self.wait_while(|described| self.is_undescribed(described, sandbox)).await;
     }
 
+    /// The `--dns` servers of a sandbox's container. `None` until dockerd has described it.
+    pub(super) fn own_resolvers(&self, sandbox: NamespaceId) -> Option<Vec<IpAddr>> {
+        Some(self.described.borrow().container_of(&self.endpoints_in(sandbox))?.resolvers.clone())
+    }
+
+    /// Waits until [`EngineNames::own_resolvers`] knows them, however long that takes.
+    pub(super) async fn await_own_resolvers(&self, sandbox: NamespaceId) {
+        let is_known = |described: &DescribedContainers| described.container_of(&self.endpoints_in(sandbox)).is_some();
+        // Fails only without a sender, which is `self`.
+        _ = self.described.subscribe().wait_for(is_known).await;
+    }
+
     /// Waits while `is_undecided` holds. Gives up after [`DESCRIPTION_TIMEOUT`] or, while the first list of containers
     /// is awaited, once dockerd has been silent for that long.
     async fn wait_while(&self, is_undecided: impl Fn(&DescribedContainers) -> bool) {
@@ -268,11 +262,7 @@ impl EngineNames {
     /// The containers that have `name` on those networks of a sandbox that are Docker's own, the earliest first.
     pub(crate) fn holders(&self, sandbox: NamespaceId, name: &str) -> Vec<NameHolder> {
         let described = self.described.borrow();
-        let sandboxes = self.sandboxes.load();
-        let mut endpoints = sandboxes.get(&sandbox).into_iter().flatten();
-        let Some(client) = endpoints.find_map(|our| described.by_endpoint.get(&our.endpoint)) else {
-            return Vec::new();
-        };
+        let Some(client) = described.container_of(&self.endpoints_in(sandbox)) else { return Vec::new() };
 
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         client.networks.iter().flat_map(|network| described.holders_on(network, &name)).collect()
@@ -282,14 +272,13 @@ impl EngineNames {
     /// networks that is Docker's own and has it. `None` if there is none, or if the name means something on ours.
     pub(super) fn resolve_on_bridge(&self, sandbox: NamespaceId, query: &[u8]) -> Option<Vec<IpAddr>> {
         let name = name_in_address_query(query)?;
-        let sandboxes = self.sandboxes.load();
-        let ours = sandboxes.get(&sandbox)?;
+        let ours = self.endpoints_in(sandbox);
         if ours.iter().any(|our| our.zone.has(&name)) && !self.comes_first(sandbox, query) {
             return None;
         }
 
         let described = self.described.borrow();
-        let client = ours.iter().find_map(|our| described.by_endpoint.get(&our.endpoint))?;
+        let client = described.container_of(&ours)?;
         names_in(&name).find_map(|(name, network_name)| {
             let is_meant = |it: &&JoinedNetwork| network_name.is_none_or(|meant| it.name.eq_ignore_ascii_case(meant));
             client.networks.iter().filter(is_meant).find_map(|network| described.addresses_on(network, name))
@@ -314,9 +303,12 @@ impl EngineNames {
 
     /// Whether a sandbox has an endpoint that dockerd has yet to describe.
     fn is_undescribed(&self, described: &DescribedContainers, sandbox: NamespaceId) -> bool {
-        let sandboxes = self.sandboxes.load();
-        let mut ours = sandboxes.get(&sandbox).into_iter().flatten();
-        ours.any(|our| our.is_of_engine && !described.by_endpoint.contains_key(&our.endpoint))
+        let ours = self.endpoints_in(sandbox);
+        ours.iter().any(|our| our.is_of_engine && !described.by_endpoint.contains_key(&our.endpoint))
+    }
+
+    fn endpoints_in(&self, sandbox: NamespaceId) -> Vec<EndpointZone> {
+        self.clients.load().endpoint_zones(sandbox)
     }
 
     /// Whether a query must wait because dockerd has not described the container that sends it, and the answer may
@@ -334,8 +326,8 @@ impl EngineNames {
             return false;
         }
         let Some(name) = name_in_address_query(query) else { return false };
-        let sandboxes = self.sandboxes.load();
-        let ours = endpoints_that_may_yield(&sandboxes, sandbox, &name);
+        let endpoints = self.endpoints_in(sandbox);
+        let ours = endpoints_that_may_yield(&endpoints, &name);
 
         // A new container waits only for a name that a link or one of Docker's networks has, so most first queries
         // never do.
@@ -352,13 +344,9 @@ fn names_in(name: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
 }
 
 /// A sandbox's endpoints whose networks have `name`. Empty if one of those networks keeps the name in any case.
-fn endpoints_that_may_yield<'a>(
-    sandboxes: &'a BTreeMap<NamespaceId, Vec<EndpointZone>>,
-    sandbox: NamespaceId,
-    name: &str,
-) -> Vec<&'a EndpointZone> {
-    let with_name: Vec<_> = sandboxes.get(&sandbox).into_iter().flatten().filter(|our| our.zone.has(name)).collect();
-    if with_name.iter().all(|our| our.is_ordered) { with_name } else { Vec::new() }
+fn endpoints_that_may_yield<'a>(endpoints: &'a [EndpointZone], name: &str) -> Vec<&'a EndpointZone> {
+    let with_name: Vec<_> = endpoints.iter().filter(|our| our.zone.has(name)).collect();
+    if with_name.iter().all(|our| our.is_ordered()) { with_name } else { Vec::new() }
 }
 
 /// Whether a container is a backend of a service that has `name` on the network of one of `ours`.
@@ -368,6 +356,11 @@ fn is_backend_behind(container: &EngineContainer, name: &str, ours: &[&EndpointZ
 }
 
 impl DescribedContainers {
+    /// The container that has these endpoints.
+    fn container_of(&self, ours: &[EndpointZone]) -> Option<&Arc<EngineContainer>> {
+        ours.iter().find_map(|our| self.by_endpoint.get(&our.endpoint))
+    }
+
     fn insert(&mut self, container: EngineContainer) {
         if container.networks.is_empty() {
             return;

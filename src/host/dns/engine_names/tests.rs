@@ -1,6 +1,6 @@
 use futures_util::FutureExt;
 use hickory_proto::rr::RecordType;
-use vxmesh_controlplane::dns::{ZoneEndpoint, ZoneService, stub};
+use vxmesh_controlplane::dns::{DnsZone, ZoneEndpoint, ZoneService, stub};
 use vxmesh_controlplane::peer_state::PeerState;
 
 use super::*;
@@ -31,7 +31,8 @@ fn container(name: &str, networks: &[&str], dns_names: &[&str]) -> EngineContain
         links: BTreeMap::new(),
     };
     let networks = networks.iter().map(joined).collect();
-    EngineContainer { id: name.to_owned(), name: name.to_owned(), service: None, compose_service: None, networks }
+    let (id, name) = (name.to_owned(), name.to_owned());
+    EngineContainer { id, name, service: None, compose_service: None, networks, resolvers: Vec::new() }
 }
 
 /// The front's endpoint on a network with the containers `app` and `wiki`, and the service `web` or `www`.
@@ -50,13 +51,13 @@ fn front_on(network: &str) -> EndpointZone {
         ports: Vec::new(),
     };
     let zone = Arc::new(DnsZone::new(network, false, endpoints, [service]));
-    EndpointZone { endpoint: endpoint("front", network), zone, is_ordered: true, is_of_engine: true }
+    EndpointZone { endpoint: endpoint("front", network), zone, is_of_engine: true }
 }
 
 /// A daemon that has just started, with the front's endpoints.
 fn starting(endpoints: Vec<EndpointZone>) -> EngineNames {
     let names = EngineNames::default();
-    names.sandboxes.store(Arc::new([(FRONT, endpoints)].into()));
+    names.clients.store(Arc::new(DnsClients::of_sandbox(FRONT, endpoints)));
     names
 }
 
@@ -100,15 +101,15 @@ fn docker_gets_no_query_that_it_would_send_upstream() {
 #[test]
 fn a_bridge_must_come_before_all_our_networks_with_the_name() {
     let names = front_among(&["shop", "cloud", "proxy"]);
-    names.sandboxes.store(Arc::new([(FRONT, vec![front_on("proxy"), front_on("shop")])].into()));
+    names.clients.store(Arc::new(DnsClients::of_sandbox(FRONT, vec![front_on("proxy"), front_on("shop")])));
     assert!(!names.comes_first(FRONT, &query("app")));
 }
 
 #[test]
 fn a_network_outside_dockers_order_keeps_its_names() {
     let names = front_among(&["cloud", "proxy"]);
-    let attached = EndpointZone { is_ordered: false, ..front_on("blue") };
-    names.sandboxes.store(Arc::new([(FRONT, vec![front_on("proxy"), attached])].into()));
+    let attached = EndpointZone { is_of_engine: false, ..front_on("blue") };
+    names.clients.store(Arc::new(DnsClients::of_sandbox(FRONT, vec![front_on("proxy"), attached])));
     assert!(!names.comes_first(FRONT, &query("app")));
 }
 

@@ -4,9 +4,11 @@
 use std::io::{self, Read};
 use std::mem::MaybeUninit;
 use std::ops::ControlFlow;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
+use std::thread;
 use std::time::Duration;
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{NetlinkAddr, bind};
 use rtnetlink::packet_core::{
     Emitable, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage,
@@ -24,6 +26,8 @@ pub(super) const NETLINK_READ_LEN: usize = 32 << 10;
 const NETLINK_DUMP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most events that one call reads. A container or a routing daemon can make them faster than they are read.
 pub(super) const MAX_EVENTS_PER_READ: usize = 16_384;
+/// How often a thread looks for a change if the kernel has refused to report it.
+const UNSUBSCRIBED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A `nlmsghdr`, and the first two bytes of a `rtmsg`: the family and the length of the destination's prefix.
 const ROUTE_EVENT_HEAD_LEN: usize = 18;
 
@@ -96,7 +100,7 @@ pub(super) fn messages<M: NetlinkDeserializable>(mut datagram: &[u8]) -> impl It
     encoded.filter_map(|message| NetlinkMessage::deserialize(message).ok())
 }
 
-/// A subscription that only tells whether anything has happened since it was made.
+/// A subscription that only tells whether anything has happened.
 #[derive(Debug)]
 pub(crate) struct InterfaceChanges(Option<Socket>);
 
@@ -105,6 +109,25 @@ impl InterfaceChanges {
     pub(crate) fn subscribe() -> InterfaceChanges {
         let ipv6_settings = 1 << (libc::RTNLGRP_IPV6_NETCONF - 1);
         InterfaceChanges(subscribe(libc::RTMGRP_LINK | KernelEvents::ADDRESSES | ipv6_settings).ok())
+    }
+
+    /// Subscribes to the links and routes of the calling thread's namespace.
+    pub(crate) fn of_links_and_routes() -> InterfaceChanges {
+        InterfaceChanges(subscribe(libc::RTMGRP_LINK | libc::RTMGRP_IPV4_ROUTE | libc::RTMGRP_IPV6_ROUTE).ok())
+    }
+
+    /// Blocks until something has happened since the last call, or for `timeout` at most.
+    pub(crate) fn wait(&self, timeout: Duration) {
+        let Some(events) = &self.0 else { return thread::sleep(UNSUBSCRIBED_POLL_INTERVAL) };
+
+        // After an error, the caller only looks once too often.
+        let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
+        _ = poll(&mut [PollFd::new(events.as_fd(), PollFlags::POLLIN)], timeout);
+        for _ in 0..MAX_EVENTS_PER_READ {
+            if events.recv(&mut [MaybeUninit::uninit()]).is_err() {
+                break;
+            }
+        }
     }
 
     /// Also true if the kernel has refused the subscription. Does not block.
